@@ -30,8 +30,8 @@ pub struct ClockOffsets {
     /// The total size of the confirmed jumps that only undid a reset, in milliseconds. The reset may
     /// have been a mistake, so a [`Deadline`] does not count them.
     pub corrected_ms: u64,
-    /// The total size of the resets that were not undone, and of the downtime that the wall clock
-    /// took back, in milliseconds.
+    /// The time by which data from before `adjusted_at_ms` may look too new, in milliseconds. It
+    /// includes the resets that were not undone, and the downtime that the wall clock took back.
     pub erased_ms: u64,
     /// The shard time at which `corrected_ms` or `erased_ms` last changed.
     pub adjusted_at_ms: u64,

@@ -100,8 +100,9 @@ pub struct Calendar {
     corrected_ms: u64,
     /// See [`ClockOffsets::adjusted_at_ms`].
     adjusted_at_ms: u64,
-    /// The total downtime that the wall clock has taken back, in milliseconds.
-    erased_downtime_ms: u64,
+    /// The total time by which older data may look too new, in milliseconds: downtime that the wall
+    /// clock has taken back, and gaps that were dated from an earlier jump.
+    hidden_ms: u64,
     /// Like `reset_ms`, but reduced by downtime instead of jumps. Either may be the correction of a
     /// mistaken reset, so neither may use up the other's allowance.
     reset_for_downtime_ms: u64,
@@ -116,7 +117,7 @@ impl Calendar {
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
             downtime_ms: self.downtime_ms(),
             corrected_ms: self.corrected_ms,
-            erased_ms: self.reset_ms.saturating_add(self.erased_downtime_ms),
+            erased_ms: self.reset_ms.saturating_add(self.hidden_ms),
             adjusted_at_ms: self.adjusted_at_ms,
         }
     }
@@ -219,7 +220,7 @@ impl Calendar {
                 let taken_ms = excess_ms.min(*length_ms);
                 *length_ms -= taken_ms;
                 excess_ms -= taken_ms;
-                self.erased_downtime_ms += taken_ms.unsigned_abs();
+                self.hidden_ms = self.hidden_ms.saturating_add(taken_ms.unsigned_abs());
             }
             self.adjusted_at_ms = time_ms;
             self.downtimes.retain(|(_, length_ms)| *length_ms > 0);
@@ -264,7 +265,12 @@ impl Calendar {
             }
             // The wall clock has jumped again. Keep the time of the first jump, because the real gap
             // may lie there, and newer data must not expire for it.
-            Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
+            Some(jump) => {
+                let gap_ms = skew_ms.saturating_sub(jump.skew_ms).max(0).unsigned_abs();
+                (self.hidden_ms, self.adjusted_at_ms) =
+                    (self.hidden_ms.saturating_add(gap_ms), time_ms);
+                Some(Jump { since_ms: jump.since_ms, ..new_jump })
+            }
             None => Some(new_jump),
         };
     }
@@ -367,6 +373,8 @@ mod tests {
                 calendar.observe(time_ms, u64::saturating_add_signed(time_ms, days * day_ms));
             }
             assert_eq!(calendar.confirm(start_ms + 9).unwrap().written_before_ms, start_ms);
+            // The real gap may also have been the last jump, so the data is not new either.
+            assert!(calendar.max_age(start_ms, start_ms + 9) >= Duration::from_hours(48));
         }
     }
 }
