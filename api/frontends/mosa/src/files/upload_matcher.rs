@@ -190,9 +190,9 @@ where
 pub(crate) struct TrackedMessage(Option<(Arc<UploadMatcher>, (DeviceId, FileId, DeviceId))>);
 
 impl TrackedMessage {
-    /// Records the message, unless the cluster has rejected it for good. Returns `result`.
+    /// Records the message, unless the cluster has rejected it. Returns `result`.
     pub(crate) fn finish<T>(mut self, result: Result<T, RelayError>) -> Result<T, RelayError> {
-        self.0.take_if(|_| result.as_ref().is_err_and(|error| !error.is_retryable()));
+        self.0.take_if(|_| result.as_ref().is_err_and(|error| *error != RelayError::Unavailable));
         result
     }
 }

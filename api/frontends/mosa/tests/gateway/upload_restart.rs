@@ -178,9 +178,9 @@ async fn recipient_of_a_cancelled_or_rejected_message_does_not_get_the_first_upl
     }
     status_request(server, alice, "DELETE", "video").await;
     let message = json!({ "recipient_id": "dave", "message_id": "video", "content": "aGk=" });
-    server.relay.fail_next([heliograph_cluster_api::RelayError::NotAccepted]);
+    server.relay.fail_next([heliograph_cluster_api::RelayError::MailboxFull]);
     let rejected = post("/api/v1/messages/send", &message).bearer(alice).send(server.address).await;
-    assert_eq!(rejected.problem_code(), "not_accepted");
+    assert_eq!(rejected.problem_code(), "mailbox_full");
     post(CHUNK, &chunk(0, 1, b"secret")).bearer(alice).send(server.address).await;
     server.relay.wait_until(|relay| relay.pending("carol") == 2).await;
     assert_eq!(["bob", "dave"].map(|name| server.relay.pending(name)), [0, 0]);
