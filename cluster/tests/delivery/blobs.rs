@@ -137,15 +137,17 @@ fn sim_blob_is_deleted_after_message_is_acked() {
                 (vec!["m".to_owned()], 500_000)
             );
         }
+        let (key, file) = cluster.blob_disk(2).files().pop_first().unwrap();
         assert_eq!(bob.acknowledge(&cluster, 1, &["m"]).await, 1);
         eventually("all blob chunks are deleted", TEST_TIMEOUT, async || {
             cluster.chunk_counts() == [0; NODES]
         })
         .await;
         // Chunks of an abandoned upload are deleted after they expire, at the latest on the next
-        // startup.
+        // startup. So are the chunks that a node had no time to delete before it stopped.
         cluster.stop(2).await;
         cluster.add_orphan_chunk(2, &bob.id, 1);
+        cluster.blob_disk(2).overwrite(key, file);
         cluster.start_node(2).await;
         eventually("the orphaned chunk is deleted", TEST_TIMEOUT, async || {
             cluster.chunk_counts()[2] == 0

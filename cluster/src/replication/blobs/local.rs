@@ -18,7 +18,7 @@ use crate::{
     health::{NodeHealth, disk_space::WriteKind},
     machine::{
         BlobRow, Ownership, ReleasedBlob,
-        blobs::{self, commit_deadline_ms, is_referenced, list_blobs, next_id},
+        blobs::{self, commit_deadline_ms, has_tombstone, is_referenced, list_blobs, next_id},
     },
     metadata::group_ids::METADATA_GROUP,
     replication::{raft::RaftGroup, replicas::Replicas},
@@ -375,32 +375,33 @@ impl LocalBlobs {
         Some(())
     }
 
-    /// Deletes the chunk files of blobs that no row references and whose upload deadline has
-    /// passed.
+    /// Deletes the chunk files of blobs that no row references, and that no log entry can add. This
+    /// includes released blobs whose files the node did not delete before it stopped.
     pub(super) async fn collect_garbage(&self, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
-        for (step, chunks) in
-            self.list_expired(group, now_ms).await?.chunks(GC_STEP_CHUNKS).enumerate()
-        {
+        for (step, chunks) in self.list_chunks(group).await?.chunks(GC_STEP_CHUNKS).enumerate() {
             if step > 0 {
                 tokio::time::sleep(GC_STEP_PAUSE).await;
             }
             let blob_guard = group.state.blob_lock().await?;
-            // After a blob's upload deadline, no log entry can add a reference to the blob.
-            self.remove_unused(group, chunks.to_vec(), blob_guard).await;
+            let replica = Arc::clone(group);
+            let is_closed = move |&(blob, _): &(BlobId, u32)| {
+                commit_deadline_ms(blob) < now_ms
+                    || read_rows(&replica, |rows| has_tombstone(rows, blob)) == Some(true)
+            };
+            self.remove_unused(group, Vec::from(chunks).into_iter().filter(is_closed), blob_guard)
+                .await;
         }
         Some(())
     }
 
-    /// Lists the chunk files of the blobs whose upload deadline has passed. They are in the order
-    /// of their rows, so that checking them reads each page of rows only once.
-    async fn list_expired(&self, group: &RaftGroup, now_ms: u64) -> Option<Vec<(BlobId, u32)>> {
+    /// Lists a replica's chunk files. They are in the order of their rows, so that checking them
+    /// reads each page of rows only once.
+    async fn list_chunks(&self, group: &RaftGroup) -> Option<Vec<(BlobId, u32)>> {
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         let result = spawn_blocking(move || {
             let mut chunks = Vec::new();
-            let result = store.for_each_chunk(id, &mut |blob, index| {
-                chunks.extend((commit_deadline_ms(blob) < now_ms).then_some((blob, index)));
-            });
+            let result = store.for_each_chunk(id, &mut |blob, index| chunks.push((blob, index)));
             chunks.sort_unstable();
             result.map(|()| chunks)
         });

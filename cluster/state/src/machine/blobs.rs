@@ -129,9 +129,7 @@ impl BlobTracker {
         if uploaded.child_shard != Ownership::read(source)?.child_shard() {
             return Ok(false);
         }
-        let is_id_used = source.get(&layout::blob(id))?.is_some()
-            || source.get(&layout::blob_tombstone(id))?.is_some();
-        Ok(!is_id_used)
+        Ok(!is_referenced(source, id)? && !has_tombstone(source, id)?)
     }
 
     /// Adds `owner` to the blob's owners, creating the blob's row if needed.
@@ -238,6 +236,14 @@ pub fn next_id(id: BlobId) -> BlobId {
 /// restoring a shard.
 pub fn remove_missing(target: &mut dyn RowsWrite, id: BlobId) {
     target.delete(&layout::blob(id));
+}
+
+/// Returns `true` if the blob was released before its deadline, so that no row can acquire it again.
+///
+/// # Errors
+/// Returns a storage error if the tombstone cannot be read.
+pub fn has_tombstone(source: &dyn RowsRead, id: BlobId) -> Result<bool, storage::Error> {
+    Ok(source.get(&layout::blob_tombstone(id))?.is_some())
 }
 
 /// Returns `true` if the shard references the blob.
