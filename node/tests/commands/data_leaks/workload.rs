@@ -194,7 +194,7 @@ fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canar
     let (file_id, recipient) = (uploaded["file_id"].as_str().unwrap(), percent_encode(&reader));
     let path = format!("/api/v1/messages/{file_id}/status?recipient_id={recipient}");
     assert_eq!(alice.call(200, "GET", &path, &Value::Null)["status"], "queued");
-    alice.sent.push((id, reader));
+    alice.sent.extend([(id.clone(), reader), (id, alice.id.clone())]);
 }
 
 /// Triggers a push notification through a fake push service on loopback.

@@ -78,7 +78,8 @@ fn contradicts(
     file: &FileRow,
     incoming: &IncomingChunk,
 ) -> Result<bool, TxnError> {
-    if file.total_chunks != incoming.total_chunks {
+    let is_cancelled = file.attempts.is_cancelled && file.is_unaddressed;
+    if is_cancelled || file.total_chunks != incoming.total_chunks {
         return Ok(true);
     }
     if let Some(stored) = txn.get::<ChunkRow>(chunk_key(incoming.index))? {

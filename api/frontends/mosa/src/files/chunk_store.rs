@@ -10,8 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join3;
 use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
-    ClusterServices, Env, MessageRef, MessageStatus, NewMessage, QuotaCheck, RegistrationId, Relay,
-    RelayError,
+    ClusterServices, Env, NewMessage, QuotaCheck, RegistrationId, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{
         ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction, TxnError,
@@ -34,7 +33,7 @@ use super::{
         missing_chunks, pending_notifications, remove_rejecting_recipient,
     },
     rows::{self, FileId},
-    unaddressed::{record_messages, register_file, uploads_entity},
+    unaddressed::{find_recipients, is_cancelled, record_messages, register_file, uploads_entity},
     usage::{MAX_FILES_PER_SENDER, count_files},
 };
 use crate::{
@@ -213,8 +212,9 @@ impl FileStore {
             let sender = incoming.sender.clone();
             let progress = store.persist_chunk(&file, incoming, data.into()).await?;
             drop(reservation);
-            if progress.is_unaddressed {
-                store.match_unaddressed_file(&file, &sender).await?;
+            if progress.needs_matching {
+                let has_completed = progress.is_complete && !progress.is_duplicate;
+                store.match_unaddressed_file(&file, &sender, has_completed).await?;
             }
             if progress.is_complete {
                 store.notify_recipients(&file).await?;
@@ -434,25 +434,28 @@ impl FileStore {
 
     /// Finds the recipients of a file that was uploaded without any. If the sender has sent
     /// messages whose id equals the file's upload id, their recipients are added to the file.
+    ///
+    /// A file that `has_completed` is registered again, because its id may have been used before.
     async fn match_unaddressed_file(
         &self,
         file: &EntityId,
         sender: &DeviceId,
+        has_completed: bool,
     ) -> Result<(), Problem> {
         let entity = uploads_entity(sender);
-        let register_op = |txn: &mut Transaction<'_>| register_file(txn, file.key.as_str());
-        let (is_new, mut recipients) =
-            self.entities.read(&entity, self.deadline(), register_op).await?;
-        if is_new {
-            self.transact(&entity, |txn| register_op(txn).map(drop)).await?;
-            // Look for messages with the file's id again, because such a message may have been
-            // recorded between the first read and the transaction above. Any later message is
-            // matched with the file when that message is recorded.
-            recipients = self.entities.read(&entity, self.deadline(), register_op).await?.1;
+        let find = |txn: &mut Transaction<'_>| find_recipients(txn, file.key.as_str());
+        let mut recipients = match has_completed {
+            true => None,
+            false => self.entities.read(&entity, self.deadline(), find).await?,
+        };
+        if recipients.is_none() {
+            // A message that is recorded after this transaction is matched when it is recorded.
+            self.transact(&entity, |txn| register_file(txn, file.key.as_str())).await?;
+            recipients = self.entities.read(&entity, self.deadline(), find).await?;
         }
-        match recipients.is_empty() {
-            true => Ok(()),
-            false => self.assign_recipients(file, &recipients).await,
+        match recipients.filter(|recipients| !recipients.is_empty()) {
+            Some(recipients) => self.assign_recipients(file, &recipients).await,
+            None => Ok(()),
         }
     }
 
@@ -489,24 +492,18 @@ impl FileStore {
         recipients: &[DeviceId],
     ) -> Result<(), Problem> {
         let read = |txn: &mut Transaction<'_>| find_new_recipients(txn, recipients);
-        let Some(UnaddressedFile { sender, upload_id, bytes, recipients }) =
+        let Some(UnaddressedFile { sender, bytes, recipients }) =
             self.entities.read(file, self.deadline(), read).await?
         else {
             return Ok(());
         };
+        // A retry can run long after the match, so the sender may have cancelled a message since.
+        let read = |txn: &mut Transaction<'_>| -> Result<Vec<_>, TxnError> {
+            recipients.iter().map(|to| is_cancelled(txn, file.key.as_str(), to)).collect()
+        };
+        let cancelled = self.entities.read(&uploads_entity(&sender), self.deadline(), read).await?;
         let (mut accepted, mut result) = (Vec::new(), Ok(()));
-        for recipient in recipients {
-            // Messages are recorded in the background, so a cancellation can overtake them.
-            let (from, to, message_id) = (sender.clone(), recipient.clone(), upload_id.clone());
-            let message = MessageRef { sender: from, recipient: to, message_id };
-            match self.relay.message_status(message, self.deadline()).await {
-                Ok(Some(MessageStatus::Cancelled)) => continue,
-                Ok(_) => {}
-                Err(error) => {
-                    result = prefer_retryable(result, error.into());
-                    continue;
-                }
-            }
+        for (recipient, _) in recipients.into_iter().zip(cancelled).filter(|it| !it.1) {
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
                 // Skip the storage quota that applies to newly registered senders. The file was
@@ -775,8 +772,8 @@ mod tests {
             incoming.recipient = None;
             incoming.message_id = MessageId::new(file.key.as_str()).unwrap();
             let progress = store.persist_chunk(file, incoming, vec![7; 10].into()).await.unwrap();
-            assert!(progress.is_complete && progress.is_unaddressed);
-            store.match_unaddressed_file(file, &alice).await.unwrap();
+            assert!(progress.is_complete && progress.needs_matching);
+            store.match_unaddressed_file(file, &alice, true).await.unwrap();
             store.notify_recipients(file).await.unwrap();
         };
         let (first_id, first) = upload("first");
@@ -789,15 +786,12 @@ mod tests {
 
         let (second_id, second) = upload("second");
         matcher.track(&principal(&alice), (&second_id, &bob));
-        let read = |txn: &mut Transaction<'_>| register_file(txn, second.key.as_str());
-        while store
-            .entities
-            .read(&uploads_entity(&alice), store.deadline(), read)
-            .await
-            .unwrap()
-            .1
-            .is_empty()
-        {
+        let read = |txn: &mut Transaction<'_>| {
+            register_file(txn, second.key.as_str())?;
+            find_recipients(txn, second.key.as_str())
+        };
+        let entity = uploads_entity(&alice);
+        while store.entities.read(&entity, store.deadline(), read).await.unwrap() == Some(vec![]) {
             tokio::task::yield_now().await;
         }
         drop(matcher);
@@ -819,7 +813,7 @@ mod tests {
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", bytes) };
             incoming.recipient = None;
             store.persist_chunk(file, incoming, vec![7; bytes as usize].into()).await.unwrap();
-            store.match_unaddressed_file(file, &alice).await.unwrap();
+            store.match_unaddressed_file(file, &alice, true).await.unwrap();
         }
         let matcher = Arc::new(UploadMatcher::new(store.clone()));
         matcher.refresh_senders().await;
@@ -849,7 +843,7 @@ mod tests {
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", 2 << 20) };
             (incoming.sender, incoming.recipient) = (sender.clone(), None);
             store.persist_chunk(&file, incoming, vec![7; 2 << 20].into()).await.unwrap();
-            store.match_unaddressed_file(&file, &sender).await.unwrap();
+            store.match_unaddressed_file(&file, &sender, true).await.unwrap();
             // The file exceeds the quota of an unregistered id, so each match is retried.
             let (recipient, count) = if number < 8 { ("nobody", 100) } else { ("late", 1) };
             for _ in 0..count {

@@ -51,8 +51,8 @@ pub(super) struct UploadProgress {
     pub(super) is_duplicate: bool,
     /// Whether the file now references the blob uploaded with this request.
     pub(super) references_blob: bool,
-    /// Whether the file has no recipients yet.
-    pub(super) is_unaddressed: bool,
+    /// Whether the sender's messages must be searched for further recipients.
+    pub(super) needs_matching: bool,
 }
 
 /// Adds a chunk to the file. `max_ttl` is the longest time for which the file may be kept for its
@@ -76,6 +76,7 @@ pub(super) fn add_chunk(
             check_chunk(txn, file, incoming)?;
             match file.is_tombstone() {
                 true => replace_tombstone(txn, file, incoming, max_ttl)?,
+                false if file.received_chunks == 0 => restart_file(txn, file, incoming, max_ttl)?,
                 false => file.clone(),
             }
         }
@@ -112,6 +113,7 @@ pub(super) fn add_chunk(
         extend_expiry(txn, &mut file, incoming.ttl.min(max_ttl))?;
     }
     file.is_unaddressed &= recipient.is_none();
+    file.has_named_recipient |= recipient.is_some();
     if file.is_unaddressed && references_blob {
         let remaining = remaining_ttl(txn, &file)?;
         txn.set_timer("over", UNADDRESSED_TTL.min(remaining), &FileExpired);
@@ -126,7 +128,8 @@ pub(super) fn add_chunk(
         is_complete: file.is_complete(),
         is_duplicate,
         references_blob,
-        is_unaddressed: file.is_unaddressed,
+        // A retry must reach the recipients that an earlier request could not add.
+        needs_matching: file.is_unaddressed || file.is_complete() && !file.has_named_recipient,
     }))
 }
 
@@ -161,6 +164,7 @@ fn new_file_row(
         is_cancelled: false,
         wants_receipt: false,
         is_unaddressed: true,
+        has_named_recipient: false,
         attempts: Attempts::default(),
         is_shared: false,
         created_ms: txn.shard_time()?,
@@ -186,6 +190,27 @@ fn replace_tombstone(
     })
 }
 
+/// Returns the row for the first chunk of a new attempt. It keeps the recipients of the discarded
+/// attempt, but none of the attributes that the sender chose for it.
+fn restart_file(
+    txn: &mut Transaction<'_>,
+    previous: &FileRow,
+    incoming: &IncomingChunk,
+    max_ttl: Duration,
+) -> Result<FileRow, TxnError> {
+    let mut file = FileRow {
+        message_id: previous.message_id.clone(),
+        expires_ms: previous.expires_ms,
+        is_unaddressed: previous.is_unaddressed,
+        has_named_recipient: previous.has_named_recipient && !previous.is_unaddressed,
+        attempts: previous.attempts,
+        dedup_until_ms: previous.dedup_until_ms,
+        ..new_file_row(txn, incoming, max_ttl)?
+    };
+    extend_expiry(txn, &mut file, incoming.ttl.min(max_ttl))?;
+    Ok(file)
+}
+
 fn generate_message_id(txn: &mut Transaction<'_>) -> MessageId {
     MessageId::new(&hex::encode(txn.generate_id())).expect("hex digits are a valid message id")
 }
@@ -207,6 +232,10 @@ fn add_recipient(
         Some(row) if row.is_current(txn)? => return Ok(false),
         Some(row) if sent_at.is_some() && sent_at < row.cancelled_at => {
             return Err(FileError::Superseded);
+        }
+        // The match with a message may have begun before the message was cancelled.
+        Some(row) if sent_at.is_none() && !txn.time_left(row.expires)?.is_zero() => {
+            return Ok(false);
         }
         // The recipient's mailbox may still remember the id of the earlier announcement.
         Some(_) => Some(generate_message_id(txn)),
@@ -234,7 +263,6 @@ fn extend_expiry(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UnaddressedFile {
     pub(super) sender: DeviceId,
-    pub(super) upload_id: MessageId,
     /// Total file size in bytes, estimated from the chunks received so far.
     pub(super) bytes: u64,
     /// Devices that are not yet recipients of the file.
@@ -257,8 +285,7 @@ pub(super) fn find_new_recipients(
         }
     }
     let bytes = file.bytes * u64::from(file.total_chunks) / u64::from(file.received_chunks.max(1));
-    let upload_id = MessageId::new(&file.upload_id).map_err(|_| TxnError::Malformed)?;
-    Ok(Some(UnaddressedFile { sender: file.sender, upload_id, bytes, recipients: new_recipients }))
+    Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
 }
 
 /// Adds recipients to a file. These are the devices to which the file's sender sent a message with
@@ -307,14 +334,19 @@ pub(super) fn remove_rejecting_recipient(
     recipient: &DeviceId,
 ) -> Result<(), TxnError> {
     txn.delete(recipient_key(recipient));
-    let Some(file) = live_file(txn)? else {
-        return Ok(());
-    };
-    if !file.is_shared && list_recipients(txn)?.is_empty() {
-        let remaining = remaining_ttl(txn, &file)?;
-        txn.set_timer("over", UNADDRESSED_TTL.min(remaining), &FileExpired);
-        txn.put("", &FileRow { is_unaddressed: true, ..file });
+    match live_file(txn)? {
+        Some(file) if !file.is_shared && list_recipients(txn)?.is_empty() => {
+            mark_unaddressed(txn, file)
+        }
+        _ => Ok(()),
     }
+}
+
+/// Keeps a file that has lost its last recipient only for as long as any file without recipients.
+fn mark_unaddressed(txn: &mut Transaction<'_>, file: FileRow) -> Result<(), TxnError> {
+    let remaining = remaining_ttl(txn, &file)?;
+    txn.set_timer("over", UNADDRESSED_TTL.min(remaining), &FileExpired);
+    txn.put("", &FileRow { is_unaddressed: true, ..file });
     Ok(())
 }
 
@@ -509,27 +541,39 @@ pub(super) struct Cancellation<'a> {
     pub(super) sent_at: RequestTime,
     /// Time for which the relay remembers the id of the message that announced the file.
     pub(super) dedup_window: Duration,
+    /// Time for which no message may add the recipient. Zero if no recent message exists.
+    pub(super) block: Duration,
 }
 
-/// Cancels the file for one recipient, or entirely if it has no recipients yet. The file is deleted
-/// once no recipient remains. Returns `true` if anything was cancelled.
+/// Cancels the file for one recipient, or entirely if it has no recipients yet. Returns `true` if
+/// anything was cancelled.
+///
+/// The file is deleted once no recipient remains. A complete file whose recipients come from
+/// messages stays for a day instead, because further messages may be on their way. The sender
+/// deletes such a file by naming itself.
 pub(super) fn cancel_for_recipient(
     txn: &mut Transaction<'_>,
-    &Cancellation { sender, recipient, sent_at, dedup_window }: &Cancellation<'_>,
+    &Cancellation { sender, recipient, sent_at, dedup_window, block }: &Cancellation<'_>,
 ) -> Result<bool, TxnError> {
     let file = live_file(txn)?.filter(|file| file.sender == *sender);
     let Some(mut file) = file else { return Ok(false) };
-    let mut remaining_recipients = list_recipients(txn)?;
-    let has_no_recipients = !file.is_shared && remaining_recipients.is_empty();
-    remaining_recipients.retain(|other| other.device != *recipient);
-    match find_recipient(txn, recipient)? {
-        Some(row) => {
-            txn.put(recipient_key(recipient), &RecipientRow { cancelled_at: Some(sent_at), ..row })
-        }
-        None if has_no_recipients => {}
-        None => return Ok(false),
+    let (own, others): (Vec<_>, Vec<_>) =
+        recipient_rows(txn)?.into_iter().partition(|row| row.device == *recipient);
+    let is_recipient = own.iter().any(|row| row.cancelled_at.is_none())
+        || !block.is_zero() && !file.has_named_recipient;
+    if is_recipient && others.len() < MAX_RECIPIENTS {
+        let expires = txn.deadline(block)?;
+        let message_id = own.into_iter().find_map(|row| row.message_id);
+        let row = RecipientRow::new(recipient.clone(), message_id, expires);
+        txn.put(recipient_key(recipient), &RecipientRow { cancelled_at: Some(sent_at), ..row });
     }
-    if !file.is_shared && remaining_recipients.is_empty() {
+    if file.is_shared || others.iter().any(|row| row.cancelled_at.is_none()) {
+        return Ok(is_recipient);
+    }
+    if file.is_complete() && !file.has_named_recipient && recipient != sender {
+        (file.attempts.is_cancelled, file.attempts.last_request) = (true, sent_at);
+        mark_unaddressed(txn, file)?;
+    } else {
         end_attempt(txn, &mut file, sent_at)?;
         let ttl_ms = u64::try_from(dedup_window.max(MIN_TOMBSTONE_TTL).as_millis());
         let expires_ms = txn.shard_time()?.saturating_add(ttl_ms.unwrap_or(u64::MAX));
@@ -538,8 +582,8 @@ pub(super) fn cancel_for_recipient(
     Ok(true)
 }
 
-/// Deletes one batch of the stored chunks, if `incoming` starts a new attempt. The file keeps its
-/// recipients and its expiry time. The caller repeats the call while [`check_chunk`] asks for it.
+/// Deletes one batch of the stored chunks, if `incoming` starts a new attempt. The caller repeats
+/// the call while [`check_chunk`] asks for it.
 pub(super) fn discard_attempt(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -725,7 +769,7 @@ mod tests {
     fn reordered_and_duplicate_chunks_notify_each_recipient_once() {
         let mut file = TestEntity::new(entity());
         let (progress, change) = upload(&mut file, &incoming_chunk(3, 3, Some("bob"))).unwrap();
-        let (is_complete, is_duplicate, is_unaddressed) = (false, false, false);
+        let (is_complete, is_duplicate, needs_matching) = (false, false, false);
         assert_eq!(
             progress,
             UploadProgress {
@@ -733,7 +777,7 @@ mod tests {
                 is_complete,
                 is_duplicate,
                 references_blob: true,
-                is_unaddressed
+                needs_matching
             }
         );
         assert_eq!((notify_recipients(&mut file), chunk_delta(&change)), (vec![], 1));
@@ -775,7 +819,7 @@ mod tests {
         for index in 0..2 {
             let (progress, change) = upload(&mut file, &incoming_chunk(index, 2, None)).unwrap();
             assert_eq!(
-                (progress.is_unaddressed, expiry_days(&change)),
+                (progress.needs_matching, expiry_days(&change)),
                 (true, Some(1)),
                 "a file without recipients should expire after one day"
             );
@@ -803,7 +847,7 @@ mod tests {
         for name in ["nobody", "nobody-else"] {
             file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap();
         }
-        assert!(!upload(&mut file, &incoming_chunk(0, 2, None)).unwrap().0.is_unaddressed);
+        assert!(!file.get::<FileRow>("").unwrap().unwrap().is_unaddressed);
         // Remove the recipients one by one, as if they refused the sender. When the last one is
         // removed, the file is set to expire after one day.
         for (name, expected_days) in [("bob", None), ("carol", Some(1))] {
@@ -883,7 +927,8 @@ mod tests {
         for (name, seconds) in [("carol", 2), ("dave", 4)] {
             let (sender, recipient) = (&device("alice"), &device(name));
             let (sent_at, dedup_window) = (chunk(name, seconds).sent_at, Duration::ZERO);
-            let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
+            let cancellation =
+                Cancellation { sender, recipient, sent_at, dedup_window, block: Duration::ZERO };
             assert!(file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap().0);
         }
         let dave = Some((&device("dave"), RegistrationId(0)));
@@ -1054,6 +1099,52 @@ mod tests {
     }
 
     #[test]
+    fn cancellation_that_overtakes_the_match_concerns_only_its_recipient() {
+        let mut file = TestEntity::new(entity());
+        upload(&mut file, &incoming_chunk(0, 1, None)).unwrap();
+        let (sender, recipient) = (&device("alice"), &device("bob"));
+        let (sent_at, dedup_window) = Default::default();
+        let cancellation =
+            Cancellation { sender, recipient, sent_at, dedup_window, block: MIN_TOMBSTONE_TTL };
+        let (_, change) = file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap();
+        assert_eq!((chunk_delta(&change), expiry_days(&change)), (0, Some(1)));
+        let matched = ["bob", "carol"].map(|name| (device(name), Duration::MAX));
+        for expected in ["carol", "bob"] {
+            file.transact(|txn| add_recipients(txn, &matched)).unwrap();
+            let notified = notify_recipients(&mut file).into_iter().map(|(name, _)| name);
+            assert_eq!(Vec::from_iter(notified), [expected]);
+            file.now_ms += DAY_MS;
+        }
+    }
+
+    #[test]
+    fn complete_file_without_recipients_is_never_reused_and_only_its_sender_deletes_it() {
+        let (mut file, alice) = (TestEntity::new(entity()), device("alice"));
+        for index in 0..2 {
+            upload(&mut file, &incoming_chunk(index, 2, None)).unwrap();
+        }
+        assert_eq!(chunk_delta(&try_cancel(&mut file, &alice, &device("bob")).1), 0);
+        let same = incoming_chunk(0, 2, Some("bob"));
+        assert_eq!(upload(&mut file, &same).map(drop), Err(FileError::NewAttempt));
+        assert_eq!(chunk_delta(&try_cancel(&mut file, &alice, &alice).1), -2);
+    }
+
+    #[test]
+    fn new_attempt_inherits_no_attribute_of_the_discarded_attempt() {
+        for (recipient, expected_days) in [(None, 1), (Some("bob"), 30)] {
+            let (mut file, mut old) = (TestEntity::new(entity()), incoming_chunk(0, 2, recipient));
+            old.ttl = Duration::from_secs(10);
+            (old.metadata.file_name, old.metadata.receipt) = (Some("old".into()), true);
+            upload(&mut file, &old).unwrap();
+            let new = incoming_chunk(0, 1, recipient);
+            file.transact(|txn| discard_attempt(txn, &new)).unwrap();
+            assert_eq!(expiry_days(&upload(&mut file, &new).unwrap().1), Some(expected_days));
+            let row = file.get::<FileRow>("").unwrap().unwrap();
+            assert_eq!((row.name.as_str(), row.wants_receipt, row.ttl), ("", false, new.ttl));
+        }
+    }
+
+    #[test]
     fn no_recipient_id_can_cancel_or_unfreeze_a_file_of_a_group() {
         let mut file = TestEntity::new(entity());
         upload(&mut file, &incoming_chunk(0, 1, None)).unwrap();
@@ -1076,7 +1167,8 @@ mod tests {
         recipient: &DeviceId,
     ) -> (bool, ChangeSet) {
         let (sent_at, dedup_window) = (RequestTime::default(), Duration::from_millis(2 * DAY_MS));
-        let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
+        let cancellation =
+            Cancellation { sender, recipient, sent_at, dedup_window, block: Duration::ZERO };
         file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap()
     }
 

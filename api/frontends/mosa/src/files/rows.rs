@@ -52,6 +52,8 @@ pub(super) struct FileRow {
     pub(super) wants_receipt: bool,
     /// Whether the file has no recipients yet.
     pub(super) is_unaddressed: bool,
+    /// Whether a chunk has named a recipient. Otherwise, only messages add recipients.
+    pub(super) has_named_recipient: bool,
     /// State that keeps the sender's upload attempts apart.
     pub(super) attempts: Attempts,
     /// Encrypted description provided by the sender, or empty if there is none.
@@ -79,6 +81,9 @@ pub(super) struct Attempts {
     pub(super) previous: Option<PreviousAttempt>,
     /// Whether chunks of the previous attempt remain to be deleted.
     pub(super) is_discarding: bool,
+    /// Whether the sender has cancelled the complete file. Any chunk then starts a new attempt,
+    /// unless a message has added a recipient.
+    pub(super) is_cancelled: bool,
     /// The client's time, in Unix seconds, at which it sent the stored first chunk.
     pub(super) first_chunk_seconds: u64,
     /// The client's time, in Unix seconds, at which it sent the stored last chunk.
@@ -168,7 +173,8 @@ pub(super) struct RecipientRow {
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
     /// Id of the message that announces the file, if it is not [`FileRow::message_id`].
     pub(super) message_id: Option<MessageId>,
-    /// The earliest time at which the announcement can expire.
+    /// The earliest time at which the announcement can expire. After a cancellation, the time from
+    /// which a message can add the device again.
     pub(super) expires: Deadline,
     /// Time of the request that cancelled the file for this device, which is then not a recipient.
     pub(super) cancelled_at: Option<RequestTime>,

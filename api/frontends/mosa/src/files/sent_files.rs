@@ -1,5 +1,7 @@
 //! Operations on a sender's files: status queries, cancellation and usage.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::{
     MessageRef, MessageStatus, Principal,
     entities::{EntityId, Transaction},
@@ -11,7 +13,7 @@ use http::HeaderMap;
 use super::{
     lifecycle::{Cancellation, announcement_id, cancel_for_recipient},
     rows::{self, FileRow, RequestTime},
-    unaddressed::{forget_message, uploads_entity},
+    unaddressed::{MAX_MATCH_DELAY, cancel_message, uploads_entity},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
     usage::count_files,
@@ -76,14 +78,19 @@ pub(crate) async fn cancel_file(
 ) -> Result<Option<MessageStatus>, Problem> {
     let sent_at = RequestTime::new(headers, gateway.now_ms());
     let MessageRef { sender, recipient, message_id } = message;
+    let dedup_window = gateway.relay.dedup_window();
+    // A retry of the message counts as a send until the deduplication window ends.
+    let block = message_status.map_or(Duration::ZERO, |_| dedup_window + MAX_MATCH_DELAY);
+    // This must precede the change of the file, so that no concurrent match misses both.
+    let forget_message = async |file: &str| {
+        let op = |txn: &mut Transaction<'_>| cancel_message(txn, (file, recipient), block);
+        gateway.transact(&uploads_entity(sender), gateway.deadline(), op).await
+    };
     if message_status == Some(MessageStatus::Cancelled) {
         let file = chunked_file_id(&gateway.entities, caller, message_id);
-        let file = hex::encode(file.ok_or(codes::UNAVAILABLE)?);
-        let forget = |txn: &mut Transaction<'_>| forget_message(txn, &file, recipient);
-        gateway.transact(&uploads_entity(sender), gateway.deadline(), forget).await?;
+        forget_message(&hex::encode(file.ok_or(codes::UNAVAILABLE)?)).await?;
     }
-    let dedup_window = gateway.relay.dedup_window();
-    let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
+    let cancellation = Cancellation { sender, recipient, sent_at, dedup_window, block };
     let mut result = None;
     for file in candidate_files(gateway, caller, message) {
         let Some(message_id) = find_announcement(gateway, &file, message).await? else { continue };
@@ -91,6 +98,7 @@ pub(crate) async fn cancel_file(
         let cancel = || gateway.relay.cancel(announcement.clone(), gateway.deadline());
         let mut status = cancel().await?;
         if matches!(status, None | Some(MessageStatus::Cancelled)) {
+            forget_message(file.key.as_str()).await?;
             let op = |txn: &mut Transaction<'_>| cancel_for_recipient(txn, &cancellation);
             if gateway.transact(&file, gateway.deadline(), op).await? {
                 // Repeat the cancellation of the message that announces the file. A concurrent

@@ -30,6 +30,9 @@ pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
 /// Time after which the remembered files and messages of an inactive sender are deleted. Each new
 /// file or message restarts the timer.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Longest time between a send and the match of its message, which happens in the background. It
+/// allows for 10 minutes in a node's buffer, and for two retry periods of 15 minutes.
+pub(super) const MAX_MATCH_DELAY: Duration = Duration::from_secs(45 * 60);
 
 /// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
 /// '/'.
@@ -37,9 +40,10 @@ const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 /// Key range of the rows that store a sender's recent messages. To build a row key, a file id is
 /// derived from the message id, and [`RecipientCipher`] then hashes that file id.
 const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
+/// Prefix that turns the key of a message's row into the key of its [`CancelledRow`].
+const CANCELLED_PREFIX: &str = "x/";
 
-/// Time at which a file or message was stored for matching files with messages, in
-/// milliseconds since the Unix epoch.
+/// The shard time at which a file or message was stored, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
 impl_row!(RecordedAt, Client);
@@ -55,6 +59,11 @@ struct SentMessageRow {
     recorded_at: RecordedAt,
 }
 impl_row!(SentMessageRow, ClientWithTimer);
+
+/// Row that marks a message as cancelled, until no send of it can be matched anymore.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct CancelledRow;
+impl_row!(CancelledRow, ClientWithTimer);
 
 /// Encrypts a message's recipient before the recipient is stored. The encryption key is derived
 /// from a file id, which is in turn derived from the message id. The file id is stored only once
@@ -106,10 +115,15 @@ impl RecipientCipher {
     }
 }
 
-/// Timer message that deletes the rows of an inactive sender.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct IdleTimeout;
-impl_row!(IdleTimeout, Message);
+/// Timer messages of a sender's entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Timer {
+    /// Deletes the files and messages of an inactive sender.
+    Idle,
+    /// Deletes the [`CancelledRow`] with this key.
+    ForgetCancellation(String),
+}
+impl_row!(Timer, Message);
 
 /// Returns the id of the entity that stores a sender's recent messages and the files that it
 /// uploaded without a recipient.
@@ -117,27 +131,36 @@ pub(super) fn uploads_entity(sender: &DeviceId) -> EntityId {
     EntityId::for_device(SENDER_UPLOADS_KIND, sender)
 }
 
-/// Remembers a file that was uploaded without a recipient. Returns two values: whether the file is
-/// new, and the recipients found for it. These are the devices to which the sender sent a message
-/// with the file's upload id.
-pub(super) fn register_file(
+/// Remembers a file that was uploaded without a recipient, as the sender's newest file.
+pub(super) fn register_file(txn: &mut Transaction<'_>, file: &str) -> Result<(), TxnError> {
+    let (row_key, now) = (format!("{}{file}", FILE_RANGE[0]), RecordedAt(txn.shard_time()?));
+    if !is_registered(txn, file)? {
+        evict_oldest_if_full::<RecordedAt>(txn, FILE_RANGE, |recorded_at| *recorded_at)?;
+        txn.send_to_entity(&sender_list_entity(), &ListSender);
+    }
+    txn.put(row_key, &now);
+    txn.set_timer("", IDLE_TTL, &Timer::Idle);
+    Ok(())
+}
+
+fn is_registered(txn: &mut Transaction<'_>, file: &str) -> Result<bool, TxnError> {
+    Ok(txn.get::<RecordedAt>(format!("{}{file}", FILE_RANGE[0]))?.is_some())
+}
+
+/// Returns the devices to which the sender sent a message with the file's upload id, or `None` if
+/// the file is not registered.
+pub(super) fn find_recipients(
     txn: &mut Transaction<'_>,
     file: &str,
-) -> Result<(bool, Vec<DeviceId>), TxnError> {
-    let row_key = format!("{}{file}", FILE_RANGE[0]);
-    let is_new = txn.get::<RecordedAt>(&row_key)?.is_none();
-    if is_new {
-        evict_oldest_if_full::<RecordedAt>(txn, FILE_RANGE, |recorded_at| *recorded_at)?;
-        let now = RecordedAt(txn.now()?);
-        txn.put(row_key, &now);
-        txn.set_timer("", IDLE_TTL, &IdleTimeout);
-        txn.send_to_entity(&sender_list_entity(), &ListSender);
+) -> Result<Option<Vec<DeviceId>>, TxnError> {
+    if !is_registered(txn, file)? {
+        return Ok(None);
     }
     let cipher = RecipientCipher::new(file);
     let [from, to] = cipher.key_range();
     let message_rows = txn.scan::<SentMessageRow>(from, to, MAX_TRACKED_PER_SENDER)?;
     let recipients = message_rows.into_iter().map(|(_, message_rows)| cipher.decrypt(message_rows));
-    Ok((is_new, recipients.collect::<Result<_, _>>()?))
+    recipients.collect::<Result<_, _>>().map(Some)
 }
 
 /// Remembers sent messages, so that files uploaded without a recipient can be matched with the
@@ -149,33 +172,58 @@ pub(super) fn record_messages(
     txn: &mut Transaction<'_>,
     messages: &[(String, DeviceId)],
 ) -> Result<Vec<usize>, TxnError> {
-    let recorded_at = RecordedAt(txn.now()?);
+    let recorded_at = RecordedAt(txn.shard_time()?);
     let mut matched = Vec::new();
     for (index, (file, recipient)) in messages.iter().enumerate() {
+        if is_cancelled(txn, file, recipient)? {
+            continue;
+        }
         let (row_key, message) = RecipientCipher::new(file).encrypt(recipient, recorded_at);
         if txn.get::<SentMessageRow>(&row_key)?.is_none() {
             evict_oldest_if_full::<SentMessageRow>(txn, MESSAGE_RANGE, |row| row.recorded_at)?;
-            txn.put(row_key, &message);
         }
-        if txn.get::<RecordedAt>(format!("{}{file}", FILE_RANGE[0]))?.is_some() {
+        txn.put(row_key, &message);
+        if is_registered(txn, file)? {
             matched.push(index);
         }
     }
-    txn.set_timer("", IDLE_TTL, &IdleTimeout);
+    txn.set_timer("", IDLE_TTL, &Timer::Idle);
     Ok(matched)
 }
 
-/// Forgets a cancelled message, so that its recipient gets no later file with the same id.
-pub(super) fn forget_message(
+/// Forgets a message, so that its recipient does not get the file with the same id. A recent
+/// message may not be recorded yet, so it is also ignored for `block`.
+pub(super) fn cancel_message(
+    txn: &mut Transaction<'_>,
+    (file, recipient): (&str, &DeviceId),
+    block: Duration,
+) -> Result<(), TxnError> {
+    // A sender with a full quota must be able to cancel. It cannot send further messages.
+    txn.ignore_quota();
+    let row_key = message_key(file, recipient);
+    if txn.get::<SentMessageRow>(&row_key)?.is_some() {
+        txn.delete(&row_key);
+    }
+    if !block.is_zero() && !is_cancelled(txn, file, recipient)? {
+        let key = format!("{CANCELLED_PREFIX}{row_key}");
+        txn.put(&key, &CancelledRow);
+        txn.set_timer(&key, block, &Timer::ForgetCancellation(key.clone()));
+    }
+    Ok(())
+}
+
+/// Returns `true` if the sender has recently cancelled its message with the file's id.
+pub(super) fn is_cancelled(
     txn: &mut Transaction<'_>,
     file: &str,
     recipient: &DeviceId,
-) -> Result<(), TxnError> {
-    let (row_key, _) = RecipientCipher::new(file).encrypt(recipient, RecordedAt(0));
-    if txn.get::<SentMessageRow>(&row_key)?.is_some() {
-        txn.delete(row_key);
-    }
-    Ok(())
+) -> Result<bool, TxnError> {
+    let key = format!("{CANCELLED_PREFIX}{}", message_key(file, recipient));
+    Ok(txn.get::<CancelledRow>(key)?.is_some())
+}
+
+fn message_key(file: &str, recipient: &DeviceId) -> String {
+    RecipientCipher::new(file).encrypt(recipient, RecordedAt(0)).0
 }
 
 /// Deletes the oldest row between the keys `from` and `to` if there are at least
@@ -202,6 +250,8 @@ pub(crate) const SENDER_UPLOADS_HANDLER: EntityHandler = EntityHandler {
     is_large: false,
     on_deletion: OnDeletion::Run(|txn, _, keys| {
         keys.iter().for_each(|key| txn.delete(key));
+        let cancellations = keys.iter().filter(|key| key.starts_with(CANCELLED_PREFIX.as_bytes()));
+        cancellations.for_each(|key| txn.cancel_timer(key));
         txn.cancel_timer("");
         Ok(())
     }),
@@ -209,7 +259,10 @@ pub(crate) const SENDER_UPLOADS_HANDLER: EntityHandler = EntityHandler {
 };
 
 fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
-    let IdleTimeout = message.decode()?;
+    if let Timer::ForgetCancellation(key) = message.decode()? {
+        txn.delete(key);
+        return Ok(());
+    }
     let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?;
     let messages = txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?;
     files.iter().for_each(|(row_key, _)| txn.delete(row_key));
@@ -232,11 +285,17 @@ mod tests {
         format!("{number:032x}")
     }
 
+    /// Registers a file, and returns its recipients.
+    fn upload(entity: &mut TestEntity, file: &str) -> Vec<DeviceId> {
+        entity.now_ms += 1;
+        entity.transact(|txn| register_file(txn, file)).unwrap();
+        entity.transact(|txn| find_recipients(txn, file)).unwrap().0.unwrap()
+    }
+
     #[test]
     fn file_and_message_match_in_either_order() {
         let mut entity = TestEntity::new(uploads_entity(&device("alice")));
-        let (first, change) = entity.transact(|txn| register_file(txn, &id(1))).unwrap();
-        assert_eq!(first, (true, vec![]));
+        let ((), change) = entity.transact(|txn| register_file(txn, &id(1))).unwrap();
         assert_eq!(
             change.outbox,
             [OutboxMessage::Entity(sender_list_entity(), encode(&ListSender))]
@@ -245,38 +304,43 @@ mod tests {
         assert_eq!(entity.transact(|txn| record_messages(txn, &messages)).unwrap().0, [1]);
         let more = [(id(2), device("dave"))];
         assert!(entity.transact(|txn| record_messages(txn, &more)).unwrap().0.is_empty());
-        let (is_new, mut found) = entity.transact(|txn| register_file(txn, &id(2))).unwrap().0;
+        let mut found = upload(&mut entity, &id(2));
         found.sort();
-        assert_eq!((is_new, found), (true, vec![device("bob"), device("dave")]));
-        assert!(!entity.transact(|txn| register_file(txn, &id(2))).unwrap().0.0);
+        assert_eq!(found, [device("bob"), device("dave")]);
 
-        let idle_timeout =
-            EntityMessage::new(uploads_entity(&device("alice")), encode(&IdleTimeout));
-        entity.transact(|txn| (SENDER_UPLOADS_HANDLER.on_message)(txn, &idle_timeout)).unwrap();
-        assert_eq!(entity.transact(|txn| register_file(txn, &id(2))).unwrap().0, (true, vec![]));
+        let timer = EntityMessage::new(uploads_entity(&device("alice")), encode(&Timer::Idle));
+        entity.transact(|txn| on_message(txn, &timer)).unwrap();
+        assert!(entity.is_empty());
     }
 
     #[test]
-    fn sender_at_capacity_evicts_oldest_entry() {
+    fn sender_at_capacity_evicts_least_recently_used_entry() {
         let mut entity = TestEntity::new(uploads_entity(&device("mallory")));
-        for number in 0..=MAX_TRACKED_PER_SENDER {
-            entity.now_ms += 1;
-            entity.transact(|txn| register_file(txn, &id(number))).unwrap();
+        for number in (0..MAX_TRACKED_PER_SENDER).chain([0, MAX_TRACKED_PER_SENDER]) {
+            upload(&mut entity, &id(number));
             let message = [(id(1_000 + number), device("bob"))];
             entity.transact(|txn| record_messages(txn, &message)).unwrap();
         }
-        let mut is_new = |number| entity.transact(|txn| register_file(txn, &id(number))).unwrap().0;
-        assert_eq!(is_new(MAX_TRACKED_PER_SENDER), (false, vec![]));
-        assert_eq!(is_new(1_000), (true, vec![]), "the oldest message should have been evicted");
-        assert_eq!(is_new(1_001), (true, vec![device("bob")]));
+        for (number, is_kept) in [(0, true), (1, false), (2, true)] {
+            assert_eq!(entity.transact(|txn| is_registered(txn, &id(number))).unwrap().0, is_kept);
+        }
+        let recipients = [1_000, 1_001, 1_002].map(|number| upload(&mut entity, &id(number)).len());
+        assert_eq!(recipients, [1, 0, 1]);
     }
 
     #[test]
     fn recipient_of_a_cancelled_message_gets_no_later_file() {
         let mut sender = TestEntity::new(uploads_entity(&device("alice")));
-        let messages = ["bob", "carol"].map(|name| ("ab".to_owned(), device(name)));
+        let (bob, carol) = (device("bob"), device("carol"));
+        let messages = [&bob, &carol].map(|name| ("ab".to_owned(), name.clone()));
         sender.transact(|txn| record_messages(txn, &messages)).unwrap();
-        sender.transact(|txn| forget_message(txn, "ab", &device("bob"))).unwrap();
-        assert_eq!(sender.transact(|txn| register_file(txn, "ab")).unwrap().0.1, [device("carol")]);
+        let cancel = |txn: &mut Transaction<'_>| cancel_message(txn, ("ab", &bob), IDLE_TTL);
+        let timer = sender.transact(cancel).unwrap().1.timers.remove(0).schedule.unwrap().1;
+        // Another node records the message only after its cancellation.
+        sender.transact(|txn| record_messages(txn, &messages)).unwrap();
+        let timer = EntityMessage::new(uploads_entity(&device("alice")), timer);
+        sender.transact(|txn| on_message(txn, &timer)).unwrap();
+        assert!(!sender.transact(|txn| is_cancelled(txn, "ab", &bob)).unwrap().0);
+        assert_eq!(upload(&mut sender, "ab"), [carol]);
     }
 }

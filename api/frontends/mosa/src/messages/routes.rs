@@ -264,7 +264,9 @@ pub(crate) async fn cancel_message(
     let message = parse_message_ref(caller.device.clone(), &id, query.as_deref())?;
     let status = gateway.relay.cancel(message.clone(), gateway.deadline()).await?;
     let file_status = files::cancel_file(&gateway, &caller, &message, status, &headers).await?;
-    delivery_status(message, status.or(file_status))
+    // Any status other than `Cancelled` means that nothing has changed.
+    let cancelled = file_status.filter(|status| *status == MessageStatus::Cancelled);
+    delivery_status(message, cancelled.or(status).or(file_status))
 }
 
 /// Parses the message id and the recipient from a request's URL.

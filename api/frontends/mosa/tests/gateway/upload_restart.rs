@@ -9,7 +9,7 @@ use super::{
     files::{CHUNK, SEND, chunk, download, file, receive_messages, status_request},
     support::{
         TEST_TIMEOUT, TestServer,
-        http::{Request, post, raw, read_response},
+        http::{Request, post, raw, read_response, request},
         start_server, unix_seconds,
     },
 };
@@ -184,6 +184,50 @@ async fn recipient_of_a_cancelled_or_rejected_message_does_not_get_the_first_upl
     post(CHUNK, &chunk(0, 1, b"secret")).bearer(alice).send(server.address).await;
     server.relay.wait_until(|relay| relay.pending("carol") == 2).await;
     assert_eq!(["bob", "dave"].map(|name| server.relay.pending(name)), [0, 0]);
+}
+
+#[tokio::test]
+async fn retry_of_the_last_chunk_reaches_a_recipient_that_had_no_room() {
+    let Fixture { server, alice, .. } = &Fixture::new();
+    let upload = async |index| {
+        let body = chunk(index, 2, &[7; 600_000]);
+        post(CHUNK, &body).bearer(alice).send(server.address).await
+    };
+    upload(0).await;
+    // The file exceeds the quota of an id that is not registered.
+    for recipient in ["carol", "bob"] {
+        let message =
+            json!({ "recipient_id": recipient, "message_id": "video", "content": "aGk=" });
+        post("/api/v1/messages/send", &message).bearer(alice).send(server.address).await;
+    }
+    eventually("the upload reports the full mailbox", TEST_TIMEOUT, async || {
+        upload(1).await.json()["code"] == "mailbox_full" && server.relay.pending("bob") == 2
+    })
+    .await;
+    assert_eq!(upload(1).await.problem_code(), "mailbox_full");
+    server.relay.device("carol");
+    assert_eq!(upload(1).await.json()["complete"], true);
+    assert_eq!(server.relay.pending("carol"), 2);
+}
+
+#[tokio::test]
+async fn cancellation_of_an_acknowledged_message_changes_only_what_it_reports() {
+    for (is_uploading, expected) in [(false, "acknowledged"), (true, "cancelled")] {
+        let Fixture { server, alice, bob, .. } = &Fixture::new();
+        let send = async |path, body, key| post(path, &body).bearer(key).send(server.address).await;
+        if is_uploading {
+            send(CHUNK, chunk(0, 2, b"a"), alice).await;
+        }
+        let message = json!({ "recipient_id": "bob", "message_id": "video", "content": "aGk=" });
+        send("/api/v1/messages/send", message, alice).await;
+        receive_messages(server, bob).await;
+        send("/api/v1/messages/acknowledge", json!({ "message_id": "video" }), bob).await;
+        let path = "/api/v1/messages/video?recipient_id=bob";
+        let response = request("DELETE", path).bearer(alice).send(server.address).await;
+        assert_eq!(response.json()["status"], expected);
+        send(CHUNK, chunk(0, 1, b"file"), alice).await;
+        server.relay.wait_until(|relay| relay.pending("bob") == usize::from(!is_uploading)).await;
+    }
 }
 
 #[tokio::test]
