@@ -110,19 +110,6 @@ impl LocalCluster {
         run(self.cluster_command_via(&ids, args)?).await
     }
 
-    /// Runs `cluster clock ACTION`, and confirms the plan if the command prints one.
-    ///
-    /// # Errors
-    /// Returns an error if the command fails.
-    pub async fn adjust_clock(&self, action: &str) -> Result<()> {
-        let mut output = self.run_admin(&["clock", action]).await?;
-        if let Some(id) = output.plan_id() {
-            output = self.run_admin(&["clock", action, "--confirm-plan", &id]).await?;
-        }
-        ensure!(output.is_success, "cluster clock {action} was {}", output.summary());
-        Ok(())
-    }
-
     /// Returns the ids of the nodes that are ready.
     pub(crate) async fn ready_nodes(&self) -> Vec<u16> {
         let mut ready = self.ids();

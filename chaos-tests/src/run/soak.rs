@@ -4,7 +4,7 @@
 //! checked and dropped after the round, so this program's memory does not grow with the run.
 //!
 //! Most lifetimes are days or months, and cannot be configured. Each rest therefore moves the
-//! nodes' clocks past all of them, and then back.
+//! nodes' clocks past all of them, and then back. A test hook makes the shard time follow.
 
 use std::{path::Path, time::Duration};
 
@@ -74,15 +74,13 @@ impl<'a> Soak<'a> {
         if stop.is_cancelled() {
             return Ok(());
         }
-        // The part of a jump that undoes an earlier reset expires nothing (`Calendar::confirm`), so
-        // each rest continues from the date that the previous rest has reached.
-        let earlier_jumps = i64::from(round - 1) * JUMPS;
         for jump in 1..=JUMPS {
-            set_date(cluster, (earlier_jumps + jump) * JUMP_SECS, "confirm").await?;
+            set_clocks(cluster, jump * JUMP_SECS).await?;
             sleep(DELETION_TIME).await;
         }
         // The clients and the certificates of the next round need the real date.
-        set_date(cluster, 0, "reset").await?;
+        set_clocks(cluster, 0).await?;
+        cluster.run_cluster_command(&["clock", "reset"]).await?;
         let rest = self.profile.soak.map(|soak| soak.rest).unwrap_or_default();
         if stop.run_until_cancelled(sleep(rest)).await.is_some() {
             self.sampler.record_rest(round).await;
@@ -132,12 +130,11 @@ impl<'a> Soak<'a> {
     }
 }
 
-/// Offsets the clocks of all nodes, and makes the cluster adopt their date with the command
-/// `cluster clock ACTION`.
-async fn set_date(cluster: &LocalCluster, offset_secs: i64, action: &str) -> Result<()> {
+/// Offsets the clocks of all nodes, and waits until the nodes have read them.
+async fn set_clocks(cluster: &LocalCluster, offset_secs: i64) -> Result<()> {
     for node in cluster.ids() {
         cluster.clock(node)?.set_offset(offset_secs)?;
     }
     sleep(FaultyClock::RELOAD_DELAY).await;
-    cluster.adjust_clock(action).await
+    Ok(())
 }

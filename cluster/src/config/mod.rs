@@ -194,6 +194,9 @@ pub struct Config {
     /// then, an operator can correct the clock or confirm the jump. Only simulations change this
     /// value.
     pub clock_jump_confirm_delay: Duration,
+    /// Size above which the shard time follows a forward jump of the wall clock, so that data
+    /// expires. Only tests set this value.
+    pub expiring_clock_jump: Option<Duration>,
     /// Source of the process information that is shown to operators.
     pub host: Arc<dyn NodeHost>,
     /// Handlers for messages to entities, by entity kind. They are the same on every node of a
@@ -236,6 +239,7 @@ impl Config {
             log_segment_bytes: 0,
             key_rotation_interval: DEFAULT_KEY_ROTATION_INTERVAL,
             clock_jump_confirm_delay: CLOCK_JUMP_CONFIRM_DELAY,
+            expiring_clock_jump: None,
             host: Arc::new(NullHost),
             entity_handlers: HandlerRegistry::default(),
             shared_hashes: Default::default(),

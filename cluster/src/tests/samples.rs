@@ -453,7 +453,7 @@ fn admin(calls: &mut Calls) {
     let (shard, group, blobs) = (ShardId(1), GroupId(2), vec![BlobId([0xab; 16])]);
     calls.add(GetReport, report());
     calls.add(Rebalance, ());
-    calls.add(AdjustClock { shard, action: ClockAction::Reset, max_gap_hours: 0 }, Some(Ok(true)));
+    calls.add(AdjustClock { shard, action: ClockAction::Reset }, Some(true));
     calls.add(ListLostBlobs { shard }, blobs.clone());
     calls.add(AcceptBlobLoss { shard, blobs }, None);
     calls.add(ListPendingIssues, NodePendingIssues::default());

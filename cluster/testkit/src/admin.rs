@@ -52,12 +52,7 @@ impl ClusterAdmin for StubAdmin {
         not_bootstrapped()
     }
 
-    fn adjust_clock(
-        &self,
-        _: ClockAction,
-        _: Option<String>,
-        _: Instant,
-    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+    fn adjust_clock(&self, _: ClockAction, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
         not_bootstrapped()
     }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     FetchOptions, NewMessage,
-    admin::{AdminError, ClockAction, ClusterHealth, PlanError},
-    entities::{Deadline, Transaction},
+    admin::{AdminError, ClockAction, ClusterHealth},
+    entities::Transaction,
     model::{MessageId, Priority},
 };
 use tokio::time::{Instant, sleep, sleep_until};
@@ -81,20 +81,7 @@ async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
 }
 
 async fn adjust_clock(world: &World, action: ClockAction) -> Result<u64, AdminError> {
-    world.running_node(world.node_count() - 1).admin().adjust_clock(action, None, deadline()).await
-}
-
-/// Returns the plan id that confirms the current forward jump.
-async fn jump_plan(world: &World) -> String {
-    match adjust_clock(world, ClockAction::Confirm).await {
-        Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => id,
-        other => panic!("the confirmation should need a plan id: {other:?}"),
-    }
-}
-
-async fn confirm_jump(world: &World, plan: &str) -> Result<u64, AdminError> {
-    let admin = world.running_node(world.node_count() - 1).admin();
-    admin.adjust_clock(ClockAction::Confirm, Some(plan.to_owned()), deadline()).await
+    world.running_node(world.node_count() - 1).admin().adjust_clock(action, deadline()).await
 }
 
 /// Crashes all nodes and starts them with their clocks at `offset_ms` from the correct time.
@@ -175,20 +162,16 @@ fn sim_clock_correction_changes_registration_date_but_not_registration_id() {
 fn sim_operator_confirms_clock_jump_and_later_resets_it() {
     simulate(2, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
-        send(&world, "short", HOUR).await;
-        let long_ms = send(&world, "long", 20 * 24 * HOUR).await;
+        let before_ms = send(&world, "before", HOUR).await;
         restart_with_clocks(&mut world, 10 * DAY_MS).await;
         world.wait_for_clock_alarms(true).await;
         let during_ms = send(&world, "during", HOUR).await;
         assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(0));
-        let plan = jump_plan(&world).await;
-        assert_eq!(pending_messages(&world).await.0, ["short", "long", "during"]);
-
-        assert_eq!(confirm_jump(&world, &plan).await, Ok(4));
+        assert_eq!(adjust_clock(&world, ClockAction::Confirm).await, Ok(4));
         world.wait_for_clock_alarms(false).await;
         let (ids, dates) = pending_messages(&world).await;
-        assert_eq!(ids, ["long", "during"]);
-        assert!(dates[0] == long_ms && dates[1].abs_diff(during_ms) < 60_000, "{dates:?}");
+        assert_eq!(ids, ["before", "during"]);
+        assert!(dates[0] == before_ms && dates[1].abs_diff(during_ms) < 60_000, "{dates:?}");
 
         restart_with_clocks(&mut world, 0).await;
         world.wait_for_clock_alarms(true).await;
@@ -197,30 +180,10 @@ fn sim_operator_confirms_clock_jump_and_later_resets_it() {
         assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(4));
         world.wait_for_clock_alarms(false).await;
         let (ids, dates) = pending_messages(&world).await;
-        assert_eq!(ids, ["long", "during", "brief"]);
+        assert_eq!(ids, ["before", "during", "brief"]);
         assert!(dates.is_sorted() && dates[2] < world.wall_ms() + 60_000, "{dates:?}");
         sleep(Duration::from_secs(30)).await;
-        assert_eq!(pending_messages(&world).await.0, ["long", "during"]);
-    });
-}
-
-#[test]
-fn sim_plan_id_confirms_only_the_reviewed_jump_and_only_once() {
-    simulate(2, |seed| async move {
-        let world = wait_for_first_entries(World::start(seed).await).await;
-        send(&world, "before", HOUR).await;
-        let jump_to = async |days: i64| {
-            world.set_clocks(days * DAY_MS);
-            // Heartbeats carry the new time to the other nodes.
-            sleep(Duration::from_secs(3)).await;
-            jump_plan(&world).await
-        };
-        let (small, large) = (jump_to(10).await, jump_to(20).await);
-        let outdated = |id: &str| Err(AdminError::Plan(PlanError::Outdated(id.to_owned())));
-        assert_eq!(confirm_jump(&world, &small).await, outdated(&small));
-        assert_eq!(pending_messages(&world).await.0, ["before"]);
-        assert_eq!(confirm_jump(&world, &large).await, Ok(4));
-        assert_ne!(jump_to(40).await, large, "a second jump of 20 days needs another id");
+        assert_eq!(pending_messages(&world).await.0, ["before", "during"]);
     });
 }
 
@@ -236,50 +199,31 @@ fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
         send(&world, "during", HOUR).await;
         restart_with_clocks(&mut world, YEAR_MS).await;
         sleep_until(jumped_at + JUMP_HOLD - Duration::from_secs(5)).await;
-        assert_eq!(pending_messages(&world).await.0, ["before", "during"]);
+        assert_eq!(world.clock_alarms(), 4);
         sleep_until(jumped_at + JUMP_HOLD + Duration::from_secs(15)).await;
-        assert_eq!(pending_messages(&world).await.0, ["during"]);
+        // The restart has cost the idle shards the time since their last entry.
+        assert!(world.clock_alarms() < 4);
         world.wait_for_clock_alarms(false).await;
-    });
-}
-
-/// Returns a deadline that is an hour away, as an entity would store it with a message.
-async fn new_entity_deadline(world: &World) -> Deadline {
-    let (entities, entity) = (world.running_node(0).entities(), bank::account(0));
-    let body = |txn: &mut Transaction<'_>| txn.deadline(HOUR);
-    entities.transact(&entity, entities.new_idempotency_key(), deadline(), body).await.unwrap()
-}
-
-async fn has_passed(world: &World, stored: Deadline) -> bool {
-    let (entities, entity) = (world.running_node(0).entities(), bank::account(0));
-    let body = |txn: &mut Transaction<'_>| txn.time_left(stored).map(|left| left.is_zero());
-    entities.transact(&entity, entities.new_idempotency_key(), deadline(), body).await.unwrap()
-}
-
-#[test]
-fn sim_confirmed_jump_spares_entity_data_from_before_the_jump_was_recorded() {
-    simulate(1, |seed| async move {
-        let world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
-        let before = new_entity_deadline(&world).await;
-        world.set_clocks(40 * DAY_MS);
-        let after = new_entity_deadline(&world).await;
-        confirm_jump(&world, &jump_plan(&world).await).await.unwrap();
-        assert!(has_passed(&world, before).await);
-        assert!(!has_passed(&world, after).await);
+        assert_eq!(pending_messages(&world).await.0, ["before", "during"]);
     });
 }
 
 #[test]
-fn sim_correction_of_a_mistaken_reset_spares_entity_data() {
+fn sim_no_clock_adjustment_ages_messages_or_entity_data() {
     simulate(1, |seed| async move {
         let world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
-        world.set_clocks(-YEAR_MS);
-        adjust_clock(&world, ClockAction::Reset).await.unwrap();
-        let stored = new_entity_deadline(&world).await;
-        for (offset_ms, is_expired) in [(0, false), (40 * DAY_MS, true)] {
-            world.set_clocks(offset_ms);
-            confirm_jump(&world, &jump_plan(&world).await).await.unwrap();
-            assert_eq!(has_passed(&world, stored).await, is_expired);
+        let (entities, entity) = (world.running_node(0).entities(), bank::account(0));
+        let store = |txn: &mut Transaction<'_>| txn.deadline(HOUR);
+        let stored = entities.read(&entity, deadline(), store).await.unwrap();
+        send(&world, "before", HOUR).await;
+        for (years, action) in
+            [(1, ClockAction::Confirm), (-1, ClockAction::Reset), (2, ClockAction::Confirm)]
+        {
+            world.set_clocks(years * YEAR_MS);
+            assert_ne!(adjust_clock(&world, action).await.unwrap(), 0);
+            assert_eq!(pending_messages(&world).await.0, ["before"]);
+            let time_left = |txn: &mut Transaction<'_>| txn.time_left(stored);
+            assert!(entities.read(&entity, deadline(), time_left).await.unwrap() > HOUR / 2);
         }
     });
 }
@@ -305,6 +249,39 @@ fn sim_clock_that_is_behind_does_not_make_a_device_new() {
             let info = relay.device(&device, deadline()).await.unwrap().unwrap();
             assert_eq!(info.age_ms >= 5 * DAY_MS.unsigned_abs(), is_old);
         }
+    });
+}
+
+#[test]
+fn sim_stop_ages_a_device_even_if_the_clocks_disagree() {
+    simulate(1, |seed| async move {
+        let mut world = wait_for_first_entries(World::start(seed).await).await;
+        let owner = register(world.running_node(0).relay().as_ref(), 99).await.device;
+        world.clock_spread_ms = 90_000;
+        restart_with_clocks(&mut world, 5 * DAY_MS).await;
+        let info = world.running_node(0).relay().device(&owner, deadline()).await.unwrap().unwrap();
+        assert_eq!(info.age_ms / DAY_MS.unsigned_abs(), 5);
+    });
+}
+
+#[test]
+fn sim_leader_that_has_not_replayed_its_log_does_not_adopt_the_wall_clock() {
+    simulate(1, |seed| async move {
+        let mut world = World::start(seed).await;
+        send(&world, "before", HOUR).await;
+        (0..3).for_each(|index| world.crash(index));
+        world.set_clocks(YEAR_MS);
+        for index in 0..3 {
+            world.erase_state(index);
+            world.start_node(index).await;
+        }
+        // Requests and periodic tasks read the shard time during the elections.
+        for _ in 0..5_000 {
+            let shards = (0..3).flat_map(|index| world.running_node(index).shards().all());
+            shards.for_each(|shard| _ = shard.now_ms());
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(pending_messages(&world).await.0, ["before"]);
     });
 }
 

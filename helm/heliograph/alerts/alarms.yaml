@@ -10,7 +10,7 @@ groups:
       #
       # - quorum-lost: A node that is cut off raises the alarm while the others still have a quorum.
       #   The alert therefore requires the alarm on every node that Prometheus reaches.
-      # - clock-jump: The cluster follows a wrong clock after 24 hours, and then deletes data.
+      # - clock-jump: The cluster follows a wrong clock after 24 hours, and then ends paid plans.
       # - disk-space: The alarm ends 30 s after the last rejection, so the term looks back.
       # - blobs-lost: A recipient can acknowledge a lost message before the alarm is scraped, so
       #   reads count too.

@@ -49,6 +49,9 @@ pub(crate) struct TestHooks {
     /// Time that is added to the wall clock of the cluster and the frontends.
     #[serde(with = "humantime_serde")]
     pub(crate) clock_offset: Duration,
+    /// Size above which a forward jump of the wall clock ages all data.
+    #[serde(with = "humantime_serde")]
+    pub(crate) expiring_clock_jump: Option<Duration>,
 }
 
 impl TestHooks {

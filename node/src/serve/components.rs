@@ -295,6 +295,7 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     let disk = DiskLimits::new(&config.test_hooks, &config.node.data_dir);
     cluster.min_free_disk_bytes = disk.min_free_bytes;
     cluster.log_segment_bytes = disk.segment_bytes;
+    cluster.expiring_clock_jump = config.test_hooks.expiring_clock_jump;
     cluster.scrub.interval = config.test_hooks.scrub_interval;
     cluster.scrub.bytes_per_second = config.test_hooks.scrub_rate.bytes();
     super::resource_limits::fit_checkpoints(&mut cluster.checkpoint);

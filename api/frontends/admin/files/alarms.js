@@ -28,7 +28,8 @@ const IMPAIRING = [
 ];
 
 // The steps that the console offers for an alarm. An action must be safe: it deletes nothing. Fixes
-// such as `clock confirm` and `accept-blob-loss` delete data, so they are left to the runbook.
+// such as `accept-blob-loss` delete data, and `clock confirm` can end paid plans, so they are left
+// to the runbook.
 const STEPS = {
   "clock-jump": (alarms) =>
     alarms.every(({ detail }) => detail.includes("clock reset"))

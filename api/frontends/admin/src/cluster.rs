@@ -300,26 +300,19 @@ pub(crate) async fn accept_blob_loss(
     Ok(Json(CountOutcome::done(count)))
 }
 
-/// Move shard time forward to the wall clock.
-///
-/// Data whose retention time has passed then expires, so the request needs the jump's plan id.
+/// Move the confirmed date forward to the wall clock.
 #[utoipa::path(
     post, path = "/admin/v1/clock/confirm", operation_id = "confirmClock", tag = "cluster",
-    request_body = Option<ConfirmPlanRequest>,
     responses(
         (status = 200, description = "The number of changed shards", body = CountOutcome),
-        codes::BAD_JSON, ChangeProblems,
+        ChangeProblems,
     ),
 )]
-pub(crate) async fn confirm_clock(
-    State(admin): Admin,
-    request: Option<Json<Option<ConfirmPlanRequest>>>,
-) -> Result<Json<CountOutcome>, Problem> {
-    let confirm_plan = request.and_then(|Json(request)| request?.confirm_plan);
-    adjust_clock(&*admin, ClockAction::Confirm, confirm_plan).await
+pub(crate) async fn confirm_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
+    adjust_clock(&*admin, ClockAction::Confirm).await
 }
 
-/// Move shard time back to the wall clock.
+/// Move the confirmed date back to the wall clock.
 #[utoipa::path(
     post, path = "/admin/v1/clock/reset", operation_id = "resetClock", tag = "cluster",
     responses(
@@ -328,7 +321,7 @@ pub(crate) async fn confirm_clock(
     ),
 )]
 pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
-    adjust_clock(&*admin, ClockAction::Reset, None).await
+    adjust_clock(&*admin, ClockAction::Reset).await
 }
 
 /// Distribute replicas and leaders evenly over the nodes.
@@ -437,9 +430,8 @@ async fn resolve_dead_letters(
 async fn adjust_clock(
     admin: &dyn ClusterAdmin,
     action: ClockAction,
-    confirm_plan: Option<String>,
 ) -> Result<Json<CountOutcome>, Problem> {
-    let count = admin.adjust_clock(action, confirm_plan, deadline()).await.map_err(to_problem)?;
+    let count = admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
     tracing::info!(action = action.name(), count, "operator adjusted the confirmed date");
     Ok(Json(CountOutcome::done(count)))
 }

@@ -132,8 +132,7 @@ impl Expiry {
     /// Checks whether a record or blob has really expired after its expiry timer fired. If so,
     /// returns its `Lease` row.
     ///
-    /// The check is needed because the data's lifetime may have been extended, or its `Lease` row
-    /// deleted, since the timer fired.
+    /// An operator may retry a timer from the dead-letter queue after the lifetime was extended.
     pub(crate) fn check_expired(
         &self,
         txn: &mut Transaction<'_>,
@@ -145,46 +144,5 @@ impl Expiry {
             return Ok(None);
         }
         Ok(Some(lease))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use heliograph_cluster_api::entities::ClockOffsets;
-    use heliograph_testkit::TestEntity;
-
-    use super::*;
-
-    #[test]
-    fn lease_expires_on_time_across_clock_jumps() {
-        const YEAR_MS: i64 = 365 * 86_400_000;
-        let offsets =
-            |confirmed_ms, jump_ms| ClockOffsets { confirmed_ms, jump_ms, ..Default::default() };
-        let (none, unconfirmed, confirmed) =
-            (offsets(0, 0), offsets(0, YEAR_MS), offsets(YEAR_MS, 0));
-        for (at_grant, later, expires_early) in [
-            (none, unconfirmed, false),
-            (none, confirmed, true),
-            (unconfirmed, none, false),
-            (unconfirmed, confirmed, false),
-            (confirmed, none, false),
-        ] {
-            let mut entity = TestEntity::new(ledger_entity());
-            entity.offsets = at_grant;
-            entity
-                .transact(|txn| Lease::grant(txn, b"l", 1, Bytes::new(), Duration::from_secs(1)))
-                .unwrap();
-            entity.offsets = later;
-            let mut is_due_after = |ms| {
-                entity.now_ms += ms;
-                entity
-                    .transact(|txn| {
-                        Expiry("l".into()).check_expired(txn).map(|lease| lease.is_some())
-                    })
-                    .unwrap()
-                    .0
-            };
-            assert_eq!([is_due_after(999), is_due_after(1)], [expires_early, true], "{at_grant:?}");
-        }
     }
 }

@@ -68,13 +68,13 @@ impl OriginFilter {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ClockOffsets, EntityId, EntityKind};
+    use heliograph_cluster_api::entities::{EntityId, EntityKind};
     use heliograph_testkit::TestEntity;
 
     use super::*;
 
     #[test]
-    fn wrong_clock_or_mistaken_reset_does_not_make_a_user_new() {
+    fn mistaken_reset_does_not_make_a_user_new() {
         const DAY_MS: u64 = 86_400_000;
         let first_seen_within = Some(Duration::from_secs(3600));
         let filter = OriginFilter { network: None, first_seen_within };
@@ -82,22 +82,11 @@ mod tests {
         let is_old = |user: &mut TestEntity, origin| {
             user.transact(|txn| filter.excludes(Some(origin), txn)).unwrap().0
         };
-        user.offsets.jump_ms = DAY_MS.cast_signed();
-        let from_future = user.transact(Origin::new).unwrap().0;
-        user.offsets.jump_ms = 0;
-        assert!(is_old(&mut user, from_future));
-        user.now_ms += DAY_MS;
-        assert!(is_old(&mut user, from_future));
-
         // The cluster stops for five days, and a reset then takes back exactly that time.
         let before_stop = user.transact(Origin::new).unwrap().0;
         user.now_ms += 1;
         assert!(!is_old(&mut user, before_stop));
-        user.offsets = ClockOffsets {
-            erased_ms: 5 * DAY_MS,
-            adjusted_at_ms: user.now_ms,
-            ..Default::default()
-        };
+        user.offsets.skipped_ms = 5 * DAY_MS;
         let after_reset = user.transact(Origin::new).unwrap().0;
         assert!(is_old(&mut user, before_stop));
         assert!(!is_old(&mut user, after_reset));

@@ -487,7 +487,7 @@ fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnE
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
     let Some(origin) = owner_origin(txn, &owner)? else { return Ok(None) };
-    let age = txn.min_age(origin.first_seen.date_ms)?;
+    let age = txn.min_age(origin.first_seen.shard_ms)?;
     let (entity, blobs) = (txn.entity().clone(), Vec::from_iter(blob_hash(txn.entity())));
     Ok(Some(Item { entity, owner, record: None, bytes: blob.bytes, age, blobs }))
 }

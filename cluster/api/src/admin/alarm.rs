@@ -44,8 +44,7 @@ pub enum AlarmKind {
     BlobsMissing,
     /// A blob (a file or a large message) is lost: no replica has a copy of it.
     BlobsLost,
-    /// The wall clock has suddenly changed by a large amount. The shard does not use the new time
-    /// to expire data.
+    /// The wall clock has suddenly changed by a large amount. No data expires because of it.
     ClockJump,
     /// The node has no certificate to present to clients.
     CertificateMissing,

@@ -100,11 +100,9 @@ pub enum DrainUntil {
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum ClockAction {
-    /// Advances the date of each shard that is behind the wall clock. Data whose retention period
-    /// ended during the skipped time expires.
+    /// Advances the date of each shard that is behind the wall clock.
     Confirm,
-    /// Moves the date backward on each shard whose date is later than the wall clock. The time
-    /// until stored data expires does not change.
+    /// Moves the date backward on each shard whose date is later than the wall clock.
     Reset,
 }
 

@@ -74,12 +74,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Corrects the date of shards after a jump of the wall clock, using the time of the nodes'
     /// wall clocks. `action` selects whether shards that are behind or ahead are corrected.
     ///
-    /// Returns the number of shards that changed. A forward jump deletes data, so it fails with
-    /// [`AdminError::Plan`] unless `confirm_plan` is the id of that jump.
+    /// Returns the number of shards that changed.
     fn adjust_clock(
         &self,
         action: ClockAction,
-        confirm_plan: Option<String>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 

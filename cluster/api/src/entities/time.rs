@@ -27,14 +27,11 @@ pub struct ClockOffsets {
     pub jump_ms: i64,
     /// The part of `jump_ms` that is a stop of the shard, in milliseconds.
     pub downtime_ms: i64,
-    /// The total size of the confirmed jumps that only undid a reset, in milliseconds. The reset may
-    /// have been a mistake, so a [`Deadline`] does not count them.
-    pub corrected_ms: u64,
-    /// The time by which data from before `adjusted_at_ms` may look too new, in milliseconds. It
-    /// includes the resets that were not undone, and the downtime that the wall clock took back.
-    pub erased_ms: u64,
-    /// The shard time at which `corrected_ms` or `erased_ms` last changed.
-    pub adjusted_at_ms: u64,
+    /// The sum of all forward jumps and stops, in milliseconds, even if the wall clock has taken
+    /// them back. Each may have been real time that the shard time has missed.
+    pub skipped_ms: u64,
+    /// A further gap that the shard cannot record, because the nodes' clocks disagree.
+    pub disputed_ms: u64,
 }
 
 impl ClockOffsets {
@@ -42,26 +39,6 @@ impl ClockOffsets {
     pub fn latest_date_ms(self, now_ms: u64) -> u64 {
         let unconfirmed_ms = self.jump_ms.max(self.downtime_ms);
         now_ms.saturating_add_signed(self.confirmed_ms.saturating_add(unconfirmed_ms))
-    }
-
-    /// Returns the longest time that can have passed between `created` and the shard time `now_ms`.
-    /// Use it to select new data for deletion, so that a wrong clock cannot widen the selection.
-    pub fn max_age(self, created: CreationTime, now_ms: u64) -> Duration {
-        // A date far in the future came from a wrong clock, and does not make the data new.
-        let by_date_ms = self.latest_date_ms(now_ms).abs_diff(created.date_ms);
-        let age_ms = by_date_ms.max(now_ms.saturating_sub(created.shard_ms));
-        // The clock that took the date back may have been wrong.
-        let erased_ms = if created.shard_ms < self.adjusted_at_ms { self.erased_ms } else { 0 };
-        Duration::from_millis(age_ms.saturating_add(erased_ms))
-    }
-
-    /// Returns the shortest time that can have passed between `date_ms` and the shard time
-    /// `now_ms`. Use it to select old data for deletion.
-    pub fn min_age(self, date_ms: u64, now_ms: u64) -> Duration {
-        let age_ms = now_ms.saturating_add_signed(self.confirmed_ms).saturating_sub(date_ms);
-        // A date from before the last correction may be too early by a mistaken reset.
-        let certain_ms = age_ms.min(now_ms.saturating_sub(self.adjusted_at_ms));
-        Duration::from_millis(certain_ms.max(age_ms.saturating_sub(self.corrected_ms)))
     }
 }
 
@@ -72,18 +49,16 @@ pub struct CreationTime {
     pub shard_ms: u64,
     /// The date, in milliseconds since the Unix epoch.
     pub date_ms: u64,
+    /// The value of [`ClockOffsets::skipped_ms`].
+    pub(super) skipped_ms: u64,
 }
 
 /// The time at which stored data expires, from [`super::Transaction::deadline`].
-///
-/// It passes after that much shard time, or when the confirmed date passes it. Unlike a timer, it
-/// therefore counts confirmed downtime. Deadlines are ordered by shard time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Deadline {
     /// The shard time of the deadline, in milliseconds.
     pub shard_ms: u64,
-    /// The date of the deadline, minus [`ClockOffsets::corrected_ms`] when it was set.
-    pub(super) date_ms: u64,
 }
 
 /// Returns the milliseconds remaining until a stored deadline, or 0 if the deadline has passed.

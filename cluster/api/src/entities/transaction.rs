@@ -219,9 +219,9 @@ impl Transaction<'_> {
     /// Returns the shard's *confirmed date*, in milliseconds since the Unix epoch. This is the wall
     /// clock time, except that a large jump of the wall clock is ignored until it is confirmed.
     ///
-    /// Use this date to decide whether something has expired. The date goes back only when an
-    /// operator corrects a date that is in the future. Use [`time_until`](super::time_until) so
-    /// that such a correction does not extend short deadlines.
+    /// Use this date for calendar deadlines, and [`Transaction::deadline`] for data that expires.
+    /// The date goes back only when an operator corrects a date that is in the future. Use
+    /// [`time_until`](super::time_until) so that such a correction does not extend short deadlines.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
@@ -269,35 +269,38 @@ impl Transaction<'_> {
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn creation_time(&mut self) -> Result<CreationTime, TxnError> {
-        Ok(CreationTime { shard_ms: self.shard_time()?, date_ms: self.latest_date()? })
+        let (shard_ms, date_ms) = (self.shard_time()?, self.latest_date()?);
+        Ok(CreationTime { shard_ms, date_ms, skipped_ms: self.read_set.offsets.skipped_ms })
     }
 
     /// Returns the longest time that can have passed since `created`, whichever clock is correct.
+    /// Use it to select new data for deletion, so that a wrong clock cannot widen the selection.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn max_age(&mut self, created: CreationTime) -> Result<Duration, TxnError> {
-        let now_ms = self.shard_time()?;
-        Ok(self.read_set.offsets.max_age(created, now_ms))
+        let elapsed = self.min_age(created.shard_ms)?;
+        let offsets = self.read_set.offsets;
+        let skipped_ms = offsets.skipped_ms.saturating_sub(created.skipped_ms);
+        Ok(elapsed + Duration::from_millis(skipped_ms.saturating_add(offsets.disputed_ms)))
     }
 
-    /// Returns the shortest time that can have passed since `date_ms`, whichever clock is correct.
+    /// Returns the shortest time that can have passed since the shard time `shard_ms`. Use it to
+    /// select old data for deletion.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
-    pub fn min_age(&mut self, date_ms: u64) -> Result<Duration, TxnError> {
-        let now_ms = self.shard_time()?;
-        Ok(self.read_set.offsets.min_age(date_ms, now_ms))
+    pub fn min_age(&mut self, shard_ms: u64) -> Result<Duration, TxnError> {
+        Ok(Duration::from_millis(self.shard_time()?.saturating_sub(shard_ms)))
     }
 
-    /// Returns the deadline that is `ttl` from now.
+    /// Returns the deadline that is `ttl` of shard time from now.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn deadline(&mut self, ttl: Duration) -> Result<Deadline, TxnError> {
-        let after = |now_ms: u64| now_ms.saturating_add(ttl.as_millis().try_into().unwrap_or(!0));
-        let date_ms = self.latest_date()?.saturating_sub(self.read_set.offsets.corrected_ms);
-        Ok(Deadline { shard_ms: after(self.shard_time()?), date_ms: after(date_ms) })
+        let ttl_ms = ttl.as_millis().try_into().unwrap_or(u64::MAX);
+        Ok(Deadline { shard_ms: self.shard_time()?.saturating_add(ttl_ms) })
     }
 
     /// Returns the time until `deadline`, or zero if it has passed.
@@ -305,9 +308,7 @@ impl Transaction<'_> {
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn time_left(&mut self, deadline: Deadline) -> Result<Duration, TxnError> {
-        let left_ms = deadline.shard_ms.saturating_sub(self.shard_time()?);
-        let date_ms = self.now()?.saturating_sub(self.read_set.offsets.corrected_ms);
-        Ok(Duration::from_millis(left_ms.min(deadline.date_ms.saturating_sub(date_ms))))
+        Ok(Duration::from_millis(deadline.shard_ms.saturating_sub(self.shard_time()?)))
     }
 
     /// Returns the shard's epoch. A counter that clients see must get its values from

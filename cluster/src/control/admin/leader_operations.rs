@@ -16,7 +16,7 @@ use crate::{
     messaging::leader::led_shards::propose,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
-    replication::shard::time::{WallClocks, describe_hours, round_to_hours},
+    replication::shard::time::WallClocks,
     rpc::{Call, Request},
 };
 
@@ -52,31 +52,20 @@ pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result
     response.map_err(|_| AdminError::NoLeader)
 }
 
-/// Resolves a jump of the wall clock, by confirming or resetting the date by which a shard expires
-/// data. Sent to the shard's leader.
+/// Resolves a jump of the wall clock, by confirming or resetting a shard's date. Sent to the
+/// shard's leader.
 ///
-/// The response is whether the date changed, or the gap if a confirmation would exceed
-/// `max_gap_hours`. It is `None` if no majority of nodes agrees on the time.
+/// The response is whether the date changed, or `None` if no majority of nodes agrees on the time.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AdjustClock {
     pub(crate) shard: ShardId,
     pub(crate) action: ClockAction,
-    pub(crate) max_gap_hours: u64,
-}
-
-/// The time that a confirmation would skip in one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ClockGap {
-    /// The rounded length, which stays the same while an operator reviews it.
-    hours: u64,
-    /// The sum of the earlier jumps. A confirmation changes it, so a plan id is valid only once.
-    confirmed_ms: i64,
 }
 
 impl Request for AdjustClock {
     const NAME: &str = "AdjustClock";
     type Handler = AdminHandler;
-    type Response = Option<Result<bool, ClockGap>>;
+    type Response = Option<bool>;
 
     async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Self::Response> {
         let shard = admin.led_shard(self.shard)?;
@@ -84,59 +73,25 @@ impl Request for AdjustClock {
         else {
             return Some(None);
         };
-        let calendar = shard.calendar();
-        let hours = round_to_hours(calendar.skew_ms(shard.now_ms(), wall_ms).max(0));
-        if self.action == ClockAction::Confirm && hours > self.max_gap_hours {
-            let confirmed_ms = calendar.offsets().confirmed_ms;
-            return Some(Some(Err(ClockGap { hours, confirmed_ms })));
-        }
         let command = ClockCommand { wall_ms, action: Some(self.action), downtime: None };
-        let is_adjusted =
-            propose(&shard, typed::adjust_clock(command), call.deadline).await.ok()?;
-        Some(Some(Ok(is_adjusted)))
+        propose(&shard, typed::adjust_clock(command), call.deadline).await.ok().map(Some)
     }
 }
 
 /// Makes the leader of every shard confirm or reset the shard's date, as `action` specifies.
 /// Returns the number of shards whose date changed.
-///
-/// A confirmation needs the plan id of exactly the current gaps. A gap that rounds to 0 hours needs
-/// none, because shard time follows such a jump by itself.
 pub(super) async fn adjust_clock(
     client: &AdminClient,
     action: ClockAction,
-    confirm_plan: Option<String>,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
     let topology = client.topology()?;
-    let adjust = |shard: ShardId, max_gap_hours: u64| async move {
-        let request = AdjustClock { shard, action, max_gap_hours };
+    let requests = topology.shards().map(|shard| async move {
+        let request = AdjustClock { shard, action };
         let response = client.call_leader(group_of(shard), Lane::Urgent, request, deadline).await?;
-        response.map(|result| (shard, result)).ok_or(AdminError::ClocksDisagree)
-    };
-    let (mut count, mut gaps) = (0, Vec::new());
-    let requests = topology.shards().map(|shard| adjust(shard, 0));
-    for (shard, result) in try_join_all(requests).await? {
-        match result {
-            Ok(is_adjusted) => count += u64::from(is_adjusted),
-            Err(gap) => gaps.push((shard, gap)),
-        }
-    }
-    if !gaps.is_empty() || confirm_plan.is_some() {
-        let hours = gaps.iter().map(|(_, gap)| gap.hours).max().unwrap_or_default();
-        let warning = format!(
-            "this permanently deletes all messages and files that were due to expire within {}, \
-             which is how far the wall clock is ahead. First check the date on the nodes",
-            describe_hours(hours)
-        );
-        check_plan(plan_id(&(topology.instance_id(), &gaps)), confirm_plan.as_deref(), warning)?;
-    }
-    let requests = gaps.into_iter().map(|(shard, gap)| adjust(shard, gap.hours));
-    for (_, result) in try_join_all(requests).await? {
-        // A gap is left only if the wall clock has just jumped again.
-        count += u64::from(result.map_err(|_| AdminError::Conflict)?);
-    }
-    Ok(count)
+        response.ok_or(AdminError::ClocksDisagree)
+    });
+    Ok(try_join_all(requests).await?.into_iter().map(u64::from).sum())
 }
 
 /// Lists the blobs that are missing from every replica, in ascending order. Sent to the shard's

@@ -155,13 +155,8 @@ impl ClusterAdmin for AdminService {
         Box::pin(leader_operations::rebalance(&self.client, deadline))
     }
 
-    fn adjust_clock(
-        &self,
-        action: ClockAction,
-        confirm_plan: Option<String>,
-        deadline: Instant,
-    ) -> AdminFuture<'_, u64> {
-        Box::pin(leader_operations::adjust_clock(&self.client, action, confirm_plan, deadline))
+    fn adjust_clock(&self, action: ClockAction, deadline: Instant) -> AdminFuture<'_, u64> {
+        Box::pin(leader_operations::adjust_clock(&self.client, action, deadline))
     }
 
     fn pending_issues(&self, deadline: Instant) -> AdminFuture<'_, PendingIssues> {

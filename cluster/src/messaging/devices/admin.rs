@@ -267,11 +267,7 @@ fn device_info(
         // which encode the hash slot.
         pseudonym: hex::encode(&mailbox.0[2..8]),
         registered_ms: calendar.to_date_ms(row.registered_ms),
-        age_ms: calendar
-            .max_age(row.registered_ms, now_ms)
-            .as_millis()
-            .try_into()
-            .unwrap_or(u64::MAX),
+        age_ms: calendar.max_age_ms(row.registered_ms, now_ms),
         registration_id: RegistrationId(row.registered_ms),
         api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
         is_unused: row.ownership.is_unused(),

@@ -226,7 +226,7 @@ impl ShardState {
             state.load_rows(0, queue.iter().take(MAX_ENTRY_COMMANDS).map(|it| &it.command))
         })
         .await;
-        if self.group.current_leadership().role == RaftRole::Follower {
+        if self.group.current_leadership().role == RaftRole::Follower || !self.time.is_known() {
             for pending in self.queue.drain(..) {
                 pending.reject(ProposeError::NotLeader);
             }

@@ -27,7 +27,7 @@ use crate::{
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 /// The unit in which operators see the size of a jump.
-pub(crate) const HOUR_MS: u64 = 60 * 60 * 1000;
+const HOUR_MS: u64 = 60 * 60 * 1000;
 
 component! {
     /// Provides the current shard time of a shard that this node leads.
@@ -38,12 +38,13 @@ component! {
         group: Arc<RaftGroup>,
     } state {
         origin: Instant = Instant::now(),
-        term: Mutex<TermClock> = Mutex::new(TermClock { number: 0, clock: ShardClock::new(0, 0) }),
+        term: Mutex<TermClock> = Mutex::new(TermClock { number: None, clock: ShardClock::new(0, 0) }),
     }
 }
 
 struct TermClock {
-    number: u64,
+    /// The Raft term, or `None` if the clock was started before the shard time was known.
+    number: Option<u64>,
     clock: ShardClock,
 }
 
@@ -84,19 +85,30 @@ impl WallClocks {
 }
 
 impl ShardTime {
+    /// Returns `false` while the replica cannot tell a new shard from a log that it has not replayed.
+    /// The time then comes from the wall clock alone, and must not be proposed.
+    pub(crate) fn is_known(&self) -> bool {
+        self.group.state.time_ms() > 0 || self.group.has_active_leader()
+    }
+
     /// Returns the current shard time, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.advance(&WallClocks::read(&self.process, &self.membership))
     }
 
     /// Returns the current shard time and the calendar. The calendar includes a jump or a stop that
-    /// only the next log entry will record, because a deadline without it would pass as soon as the
-    /// jump is confirmed.
+    /// only the next log entry will record, so that new dates and ages are correct at once.
     pub(crate) fn now_with_calendar(&self) -> (u64, Arc<Calendar>) {
-        let (time_ms, command) = self.next_entry_time();
-        let mut calendar = self.group.state.calendar();
-        if let Some(ClockCommand { wall_ms, .. }) = command {
-            Arc::make_mut(&mut calendar).observe(time_ms, wall_ms);
+        let clocks = WallClocks::read(&self.process, &self.membership);
+        let (time_ms, mut calendar) = (self.advance(&clocks), self.group.state.calendar());
+        match clocks.readings().observed_wall_ms() {
+            Some(wall_ms) if calendar.has_recorded(time_ms, wall_ms) => {}
+            Some(wall_ms) => Arc::make_mut(&mut calendar).observe(time_ms, wall_ms, None),
+            None => {
+                let latest_ms = clocks.peers_ms.into_iter().fold(clocks.local_ms, u64::max);
+                let disputed_ms = calendar.to_shard_time_ms(latest_ms).saturating_sub(time_ms);
+                Arc::make_mut(&mut calendar).disputed_ms = disputed_ms;
+            }
         }
         (time_ms, calendar)
     }
@@ -137,8 +149,7 @@ impl ShardTime {
     }
 
     /// Raises or clears the alarm for a jump of the wall clock. The alarm is active while the wall
-    /// clock is far from the date that the shard uses to expire data. Only the shard's leader
-    /// raises this alarm.
+    /// clock is far from the confirmed date. Only the shard's leader raises this alarm.
     pub(crate) fn update_alarm(&self) {
         if self.group.current_leadership().role != RaftRole::Leader {
             return self.clear_alarm();
@@ -148,7 +159,7 @@ impl ShardTime {
         let wall_ms = clocks.readings().observed_wall_ms().unwrap_or(clocks.local_ms);
         // The next log entry records any downtime, so do not raise the alarm until then.
         let mut calendar = Calendar::clone(&self.group.state.calendar());
-        calendar.update_downtime(time_ms, wall_ms, self.downtime_step(&clocks, wall_ms));
+        calendar.observe(time_ms, wall_ms, self.downtime_step(&clocks, wall_ms));
         let skew_ms = calendar.skew_ms(time_ms, wall_ms);
         if skew_ms.unsigned_abs() <= LARGE_JUMP_THRESHOLD_MS {
             return self.clear_alarm();
@@ -162,37 +173,37 @@ impl ShardTime {
     }
 
     fn advance(&self, clocks: &WallClocks) -> u64 {
-        let (leadership, applied_ms) =
-            (self.group.current_leadership(), self.group.state.time_ms());
+        let number = Some(self.group.current_leadership().term).filter(|_| self.is_known());
+        let applied_ms = self.group.state.time_ms();
         let offset_ms = self.group.state.calendar().expected_offset_ms();
         let monotonic_ms = millis(self.origin.elapsed());
         let mut term = self.term.lock();
-        if term.number != leadership.term {
-            let clock = ShardClock::new(applied_ms, monotonic_ms);
-            *term = TermClock { number: leadership.term, clock };
+        if number.is_none() || term.number != number {
+            *term = TermClock { number, clock: ShardClock::new(applied_ms, monotonic_ms) };
         }
         term.clock.propose(ClockReadings { monotonic_ms, offset_ms, ..clocks.readings() });
         // Advance the leader's clock to at least the timestamp of the last applied entry. This is
         // needed because entries of earlier terms may be applied after the clock for this term was
         // created.
         term.clock.advance_to(applied_ms);
+        if let Some(min_jump) = self.process.config.expiring_clock_jump
+            && let Some(wall_ms) = clocks.majority_ms()
+            && wall_ms.saturating_sub_signed(offset_ms) > term.clock.time_ms() + millis(min_jump)
+        {
+            term.clock.advance_to(wall_ms.saturating_sub_signed(offset_ms));
+        }
         term.clock.time_ms()
-    }
-}
-
-/// Formats the size of a clock jump for people.
-pub(crate) fn describe_hours(hours: u64) -> String {
-    match hours {
-        1 => "1 hour".to_owned(),
-        hours if hours < 48 => format!("{hours} hours"),
-        _ => format!("{} days", (hours + 12) / 24),
     }
 }
 
 /// Returns the text of the alarm for a wall clock jump. The size of the jump is rounded, so that
 /// all shards report the same text.
 fn describe_jump(skew_ms: i64) -> String {
-    let size = describe_hours(round_to_hours(skew_ms));
+    let size = match (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS {
+        1 => "1 hour".to_owned(),
+        hours if hours < 48 => format!("{hours} hours"),
+        hours => format!("{} days", (hours + 12) / 24),
+    };
     let (direction, action) = match skew_ms > 0 {
         true => ("ahead of", ClockAction::Confirm),
         false => ("behind", ClockAction::Reset),
@@ -202,16 +213,10 @@ fn describe_jump(skew_ms: i64) -> String {
         ClockAction::Reset => "",
     };
     format!(
-        "The wall clock is about {size} {direction} the confirmed date. Data still expires by \
-         the confirmed date. If the wall clock is wrong, correct it. If it is right, run \
-         `heliograph cluster clock {}`.{hint}",
+        "The wall clock is about {size} {direction} the confirmed date. If the wall clock is \
+         wrong, correct it. If it is right, run `heliograph cluster clock {}`.{hint}",
         action.name()
     )
-}
-
-/// Returns the size of a jump in either direction, rounded to the nearest hour.
-pub(crate) fn round_to_hours(skew_ms: i64) -> u64 {
-    (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS
 }
 
 fn millis(duration: Duration) -> u64 {

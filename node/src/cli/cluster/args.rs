@@ -52,8 +52,7 @@ pub(crate) enum ClusterCommand {
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
-    /// Correct the cluster's internal clock, which decides when data expires, after the wall clock
-    /// has jumped
+    /// Correct the cluster's date after the wall clock has jumped
     #[command(subcommand)]
     Clock(ClockCommand),
     /// Create, list or revoke named tokens for the admin API
@@ -81,15 +80,12 @@ pub(crate) enum ClusterCommand {
 /// The subcommands of `cluster clock`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClockCommand {
-    /// Confirm that a forward jump of the wall clock is correct, and delete the data that is now
-    /// expired
+    /// Move the confirmed date forward to the wall clock
     ///
-    /// If the wall clock jumps ahead by more than 1 hour, the cluster delays the expiry of data. An
-    /// outage of more than 7 days also counts as a jump.
-    Confirm(ConfirmPlanArgs),
+    /// Run this after a correct jump of more than 1 hour, or an outage of more than 7 days. Paid
+    /// plans and invitations follow the date, but no message expires.
+    Confirm(AdminArgs),
     /// Move the confirmed date back to the wall clock, if the confirmed date is in the future
-    ///
-    /// No data is deleted. Each message and file still expires after the time that it had left.
     Reset(AdminArgs),
 }
 
@@ -399,7 +395,7 @@ impl FromStr for DeadLetterSelector {
     }
 }
 
-/// Arguments of `cluster accept-blob-loss` and `cluster clock confirm`.
+/// Arguments of `cluster accept-blob-loss`.
 #[derive(Debug, Args)]
 pub(crate) struct ConfirmPlanArgs {
     /// Accept the loss with this id, which the command prints if you omit the flag

@@ -154,13 +154,11 @@ async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
-    let (args, plan, action, direction, position) = match command {
-        ClockCommand::Confirm(args) => {
-            (&args.admin, args.confirm_plan.as_deref(), ClockAction::Confirm, "forward", "behind")
-        }
-        ClockCommand::Reset(args) => (args, None, ClockAction::Reset, "back", "ahead of"),
+    let (args, action, direction, position) = match command {
+        ClockCommand::Confirm(args) => (args, ClockAction::Confirm, "forward", "behind"),
+        ClockCommand::Reset(args) => (args, ClockAction::Reset, "back", "ahead of"),
     };
-    let count = args.call_once(async |api| api.adjust_clock(action, plan).await).await?;
+    let count = args.call_once(async |api| api.adjust_clock(action).await).await?;
     let shards = plural(count, "shard");
     let text = match count {
         0 => format!("nothing changed: no shard has a date that is {position} the wall clock"),

@@ -233,7 +233,8 @@ pub(crate) struct SelectorArgs {
     /// author may read), or the number of a Mosaic record type (16 hexadecimal digits)
     #[arg(long, value_name = "KIND")]
     pub(super) kind: Option<String>,
-    /// Select only the data that the server received at least this long ago, such as 30d
+    /// Select only the data that the server received at least this long ago, such as 30d, not
+    /// counting the time for which the cluster was stopped
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) older_than: Option<Duration>,
     /// Select only the users and files whose data all came from this network, as shown by

@@ -213,9 +213,6 @@ fn assert_only_exceptions_remain(mut tour: Tour, days: u32, exceptions: &[Except
     let mut leftovers = Vec::new();
     for round in 1..=MAX_ROUNDS {
         tour.restart(round * days);
-        if days > 0 {
-            tour.operate("cluster clock confirm");
-        }
         // Only a stopped node shows its rows. Its timers and periodic tasks need time to run.
         support::idle(secs(2) * round);
         tour.node.stop();

@@ -112,14 +112,11 @@ impl Tour {
         tour
     }
 
-    /// Starts the stopped node again, with a wall clock that is this many days ahead.
+    /// Starts the stopped node again, with clocks that are this many days ahead.
     pub(super) fn restart(&mut self, days: u32) {
         let (path, text) = &self.config;
-        fs::write(
-            path,
-            text.replace("[test-hooks]", &format!("[test-hooks]\nclock-offset = \"{days}days\"")),
-        )
-        .unwrap();
+        let hooks = format!("[test-hooks]\nclock-offset = '{days}d'\nexpiring-clock-jump = '1d'");
+        fs::write(path, text.replace("[test-hooks]", &hooks)).unwrap();
         self.node.restart();
         self.wait_until_ready();
     }

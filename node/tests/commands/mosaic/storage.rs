@@ -79,6 +79,7 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
             ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_RETENTION", "1h"),
             ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_SIZE", "200KiB"),
             ("HELIOGRAPH_TEST_HOOKS__CLOCK_OFFSET", clock_offset),
+            ("HELIOGRAPH_TEST_HOOKS__EXPIRING_CLOCK_JUMP", "1day"),
         ];
         let mut dev = DevCluster::start_with_env(dir, 1, &settings);
         dev.wait_until_ready();
@@ -97,15 +98,10 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     dev.interrupt();
     dev.wait_for_exit();
 
-    // A shorter gap would count as downtime, in which nothing expires.
     let _dev = start("30days");
     eventually_blocking(TIMEOUT, || {
-        let plan = run(dir, "cluster clock confirm");
-        if let Some(id) = plan.split([' ', '.', '\n']).find(|word| word.starts_with("plan-")) {
-            run(dir, &format!("cluster clock confirm --confirm-plan {id}"));
-        }
         let usage = run(dir, "mosaic usage");
-        if usage.contains("Total: 2 items") { Ok(()) } else { Err(plan + &usage) }
+        if usage.contains("Total: 2 items") { Ok(()) } else { Err(usage) }
     });
     let usage: Value = serde_json::from_str(&run(dir, "mosaic usage --output json")).unwrap();
     let kinds: Vec<_> = usage["usage"].as_array().unwrap().iter().map(|row| &row["kind"]).collect();

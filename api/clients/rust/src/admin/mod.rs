@@ -264,23 +264,14 @@ impl AdminClient {
         self.client.send_empty(Method::POST, &path).await.map(drop)
     }
 
-    /// Sets the date that each shard uses for expiring data to the wall clock time. Shards do not
-    /// follow a large jump of the wall clock by themselves. `action` selects whether dates move
-    /// forward or back. Returns the number of shards whose date changed.
+    /// Sets the confirmed date of each shard to the wall clock time. `action` selects whether dates
+    /// move forward or back. Returns the number of shards whose date changed.
     ///
     /// # Errors
-    /// Fails if the nodes' clocks disagree, a shard has no leader, or `confirm_plan` is not the id
-    /// of the current forward jump. The error for `None` contains that id. A retry is safe.
-    pub async fn adjust_clock(
-        &self,
-        action: ClockAction,
-        confirm_plan: Option<&str>,
-    ) -> Result<u64, ClientError> {
+    /// Fails if the nodes' clocks disagree, or if a shard has no leader. A retry is safe.
+    pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
         let path = format!("/admin/v1/clock/{}", action.name());
-        let body =
-            confirm_plan.map(|id| to_json(&ConfirmPlanRequest { confirm_plan: Some(id.into()) }));
-        let call =
-            self.client.call_authenticated(Method::POST, &path, body.as_ref(), Duration::ZERO);
+        let call = self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO);
         parse_count(&call.await?)
     }
 

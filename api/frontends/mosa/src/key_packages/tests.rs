@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal, RegistrationId,
-    entities::{ClockOffsets, Deletion, EntityMessage, OnDeletion, encode},
+    entities::{Deletion, EntityMessage, OnDeletion, encode},
     model::DeviceId,
     storage::device_hash,
 };
@@ -238,18 +238,6 @@ fn packages_expire_180_days_after_last_publish() {
     target.fire_timer();
     assert_eq!(target.count(), 3, "a timer that fired before the publish should delete nothing");
     target.entity.now_ms += PACKAGE_TTL.as_millis() as u64;
-    target.fire_timer();
-    assert!(target.entity.is_empty());
-}
-
-#[test]
-fn jump_of_the_clock_expires_packages_only_after_it_is_confirmed() {
-    let (mut target, jump_ms) = (Target::with_packages(3), PACKAGE_TTL.as_millis() as i64);
-    target.entity.offsets.jump_ms = jump_ms;
-    target.fire_timer();
-    assert_eq!(target.count(), 3);
-    target.entity.offsets =
-        ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, ..Default::default() };
     target.fire_timer();
     assert!(target.entity.is_empty());
 }

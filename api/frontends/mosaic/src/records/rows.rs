@@ -252,8 +252,7 @@ impl_row!(CountersRow, Client);
 pub(crate) struct RecordRow {
     /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
-    /// The same time from `Transaction::latest_date`.
-    /// Prunes use it, because a wall clock that is behind would make the record old.
+    /// The same time in shard time. Prunes use it, so that no wrong clock makes the record old.
     pub(crate) stored_ms: u64,
     /// Sequence number that gives the order in which this record was added to its author's or its
     /// tag's list.

@@ -279,7 +279,7 @@ pub(crate) fn store(
     let recipients = options.inbox.recipients(record);
     let mut row = RecordRow {
         received_ms: txn.wall_clock()?,
-        stored_ms: txn.latest_date()?,
+        stored_ms: txn.shard_time()?,
         seq: record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral })?,
         content: RecordContent::Inline(record.bytes().clone()),
         audience: options.audience,

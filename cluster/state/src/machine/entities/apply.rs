@@ -15,7 +15,7 @@ use super::{
 use crate::{
     machine::{
         BlobOwner, Enqueue, Ownership, blobs::BlobTracker, quota::ledger::Ledger,
-        rows as shard_rows, time::calendar::SkippedTime,
+        rows as shard_rows,
     },
     model::ShardId,
 };
@@ -345,12 +345,6 @@ fn put_all(target: &mut dyn RowsWrite, entity: &EntityAddress, rows: &[(Bytes, O
     }
 }
 
-/// Returns the lifetime of the row at `row_key`, which ends with an idempotency key.
-fn idempotency_ttl_ms(row_key: &[u8]) -> u64 {
-    let is_generated = row_key.ends_with(&IdempotencyKey::GENERATED_SUFFIX);
-    if is_generated { GENERATED_KEY_TTL_MS } else { DERIVED_KEY_TTL_MS }
-}
-
 /// Stores a request's response under its idempotency key and schedules the key's expiry.
 fn record_idempotency_key(
     target: &mut dyn RowsWrite,
@@ -361,7 +355,9 @@ fn record_idempotency_key(
 ) {
     let ChangeCause::Request(idempotency_key) = change.cause else { return };
     let key = layout::idempotency(&change.entity, idempotency_key);
-    let due_ms = time_ms.saturating_add(idempotency_ttl_ms(&key));
+    let is_generated = key.ends_with(&IdempotencyKey::GENERATED_SUFFIX);
+    let ttl_ms = if is_generated { GENERATED_KEY_TTL_MS } else { DERIVED_KEY_TTL_MS };
+    let due_ms = time_ms.saturating_add(ttl_ms);
     rows::write(target, &key, &IdempotencyRow { response, due_ms });
     target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     counts.idempotency_keys += 1;
@@ -389,62 +385,11 @@ fn apply_timer(
     }
     if let Some((after_ms, body)) = &timer.schedule {
         let due_ms = time_ms.saturating_add(*after_ms);
-        let row = TimerRow { due_ms, body: body.clone(), set_ms: None, fired_seq: None };
+        let row = TimerRow { due_ms, body: body.clone(), fired_seq: None };
         rows::write(target, &key, &row);
         target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     }
     Ok(())
-}
-
-/// Stores `time_ms` as the creation time in each timer that `change` has just set. After a jump of
-/// the wall clock, this time shows which timers were set before the jump.
-pub(crate) fn stamp_timers(
-    target: &mut dyn RowsWrite,
-    change: &EntityChange,
-    time_ms: u64,
-) -> Result<(), storage::Error> {
-    for timer in &change.timers {
-        let key = layout::timer(&change.entity, &timer.name);
-        if let Some(row) = rows::read::<TimerRow>(target, &key)? {
-            rows::write(target, &key, &TimerRow { set_ms: Some(time_ms), ..row });
-        }
-    }
-    Ok(())
-}
-
-/// Fires the timers and deletes the idempotency keys that became due because the shard accepted a
-/// forward jump of the wall clock. Those that were written after the jump stay.
-///
-/// Checks up to `limit` entries in the index of due times, starting at the key `from`. Returns the
-/// key at which the next call must continue, or `None` if the scan is complete.
-pub(crate) fn fire_skipped_timers(
-    target: &mut dyn RowsWrite,
-    ledger: &mut Ledger,
-    skipped: SkippedTime,
-    from: &[u8],
-    limit: usize,
-) -> Result<Option<Bytes>, storage::Error> {
-    let mut outbox = Outbox::load(target)?;
-    let first = layout::due_from(0);
-    let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
-    let entries = target.scan(from.max(&first), &end, limit + 1)?;
-    let mut due = Vec::new();
-    for entry in entries.iter().take(limit) {
-        let (due_ms, key, kind) =
-            layout::parse_due(&entry.0).ok_or(shard_rows::corruption("due index key"))?;
-        let written_ms = match kind {
-            layout::DueKind::Timer(_) => {
-                rows::read::<TimerRow>(target, key)?.and_then(|it| it.set_ms)
-            }
-            layout::DueKind::IdempotencyKey => due_ms.checked_sub(idempotency_ttl_ms(key)),
-        };
-        if written_ms.is_none_or(|written_ms| written_ms < skipped.written_before_ms) {
-            due.push(entry.clone());
-        }
-    }
-    outbox.process_due(target, ledger, &due)?;
-    outbox.write_counts(target, ledger)?;
-    Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
 /// The result of [`process_due`], which fires timers and deletes expired idempotency keys.

@@ -21,10 +21,7 @@ pub use super::command::entities::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
 };
 
-pub(super) use apply::{
-    apply, change_rows_to_read, check_change, fire_skipped_timers, next_due, process_due, route,
-    stamp_timers,
-};
+pub(super) use apply::{apply, change_rows_to_read, check_change, next_due, process_due, route};
 pub(super) use charges::charge_change;
 pub use charges::{WriteCost, change_costs};
 pub(super) use forks::record_split;

@@ -65,13 +65,6 @@ pub(super) struct BlobRefRow {
 pub(super) struct TimerRow {
     pub(super) due_ms: u64,
     pub(super) body: Bytes,
-    /// The time on the shard's clock at which the timer was set.
-    ///
-    /// This field is stored only for a timer that was set while the shard was handling a forward
-    /// jump of the wall clock. It shows that the timer is newer than the jump, so the jump must not
-    /// fire the timer.
-    #[serde(default)]
-    pub(super) set_ms: Option<u64>,
     /// The number of the timer's inbox message, once the timer has fired. The row stays until that
     /// message leaves the inbox, so that setting or canceling the timer can withdraw the message.
     #[serde(default, skip_serializing_if = "Option::is_none")]

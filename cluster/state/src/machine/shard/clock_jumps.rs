@@ -1,71 +1,20 @@
-//! Handles jumps of the wall clock in a shard.
-//!
-//! When a forward jump is confirmed as correct, some stored data may have expired. The shard does
-//! not move its shard time forward, because that would also expire data that was written after the
-//! jump.
-//!
-//! Instead, the next `Expire` commands search for messages and timers whose deadlines lie in the
-//! skipped period. Only those that were created before the jump are expired or fired.
+//! Records jumps of the wall clock in a shard's calendar. They change dates, but not expiry.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use heliograph_cluster_api::{admin::ClockAction, entities::CommitOutcome};
-use heliograph_storage::{self as storage, RowsRead, RowsWrite};
-use serde::{Deserialize, Serialize};
+use heliograph_cluster_api::admin::ClockAction;
 
-use super::{MAX_EXPIRE_BATCH, ShardStateMachine};
+use super::ShardStateMachine;
 use crate::machine::{
-    Calendar, ClockCommand, CommandOutcome, Effect, EntityCommand, EntityOutcome, ReleaseDevice,
-    RemovalReason,
+    Calendar, ClockCommand, CommandOutcome, ReleaseDevice,
     apply_context::ApplyContext,
-    entities,
-    rows::{self, MessageRow, layout},
-    time::calendar::SkippedTime,
+    rows::{self, layout},
 };
-
-/// A shard's state for handling jumps of the wall clock. It is stored only after the first jump.
-///
-/// `calendar` converts times on the shard's clock to dates. `catch_up` tracks the scan that removes
-/// data which expired because of a forward jump.
-#[derive(Debug, Default)]
-pub(super) struct ClockJumpState {
-    calendar: Arc<Calendar>,
-    catch_up: Option<CatchUpScan>,
-}
-
-/// The progress of a scan that runs after a forward jump of the wall clock is confirmed. The scan
-/// finds the messages and timers whose deadlines lie in the period that the jump skipped.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct CatchUpScan {
-    skipped: SkippedTime,
-    /// The key at which to continue scanning the index of message expiry times. It is `None` once
-    /// that scan is complete.
-    next_message: Option<Bytes>,
-    /// The key at which to continue scanning for timers that the clock jump made due. It is `None`
-    /// once that scan is complete.
-    next_timer: Option<Bytes>,
-}
-
-impl ClockJumpState {
-    pub(super) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
-        let (calendar, catch_up) = rows::read(source, &layout::calendar())?.unwrap_or_default();
-        Ok(Self { calendar: Arc::new(calendar), catch_up })
-    }
-
-    pub(super) fn is_catching_up(&self) -> bool {
-        self.catch_up.is_some()
-    }
-
-    fn write(&self, target: &mut dyn RowsWrite) {
-        target.put(&layout::calendar(), rows::encode(&(&*self.calendar, &self.catch_up), 128));
-    }
-}
 
 impl ShardStateMachine {
     /// Returns the calendar, which converts shard times to wall clock dates.
     pub fn calendar(&self) -> &Arc<Calendar> {
-        &self.clock_jumps.calendar
+        &self.calendar
     }
 
     pub(super) fn adjust_clock(
@@ -76,28 +25,16 @@ impl ShardStateMachine {
         // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
         // or after this command.
         self.time_ms = self.time_ms.saturating_add(1);
-        let calendar = Arc::make_mut(&mut self.clock_jumps.calendar);
-        calendar.update_downtime(self.time_ms, wall_ms, downtime);
-        calendar.observe(self.time_ms, wall_ms);
+        let calendar = Arc::make_mut(&mut self.calendar);
+        calendar.observe(self.time_ms, wall_ms, downtime);
         let is_adjusted = match action {
             None => false,
-            Some(ClockAction::Confirm) => calendar.confirm(self.time_ms).is_some_and(|skipped| {
-                // Start the scans for expired messages and due timers at the empty key, which sorts
-                // before all other keys.
-                let (next_message, next_timer) = (Some(Bytes::new()), Some(Bytes::new()));
-                self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
-                true
-            }),
-            Some(ClockAction::Reset) => calendar.reset(self.time_ms, wall_ms),
+            Some(ClockAction::Confirm) => calendar.confirm(),
+            Some(ClockAction::Reset) => calendar.reset(wall_ms),
         };
-        if is_adjusted && action == Some(ClockAction::Reset) {
-            // The shard's date was moved back, so any earlier confirmation of a forward jump was a
-            // mistake. Stop the scan that expires data because of that jump.
-            self.clock_jumps.catch_up = None;
-        }
         // The rest of the batch happens after the jump.
         ctx.date_ms = self.calendar().to_date_ms(self.time_ms);
-        self.clock_jumps.write(ctx.rows);
+        ctx.rows.put(&layout::calendar(), rows::encode(&*self.calendar, 128));
         CommandOutcome::ClockAdjusted(is_adjusted)
     }
 
@@ -111,110 +48,26 @@ impl ShardStateMachine {
         };
         ReleaseDevice { requested_ms, ..release.clone() }
     }
-
-    /// Stores the creation time in each timer that `command` has set, but only while the shard is
-    /// handling a forward jump of the wall clock. The creation time shows that these timers are
-    /// newer than the jump, so the jump does not fire them.
-    pub(super) fn stamp_timers(
-        &self,
-        target: &mut dyn RowsWrite,
-        command: &EntityCommand,
-        outcome: &EntityOutcome,
-    ) -> Result<(), storage::Error> {
-        if let EntityCommand::Change(change) = command
-            && (self.calendar().offsets().jump_ms > 0 || self.clock_jumps.is_catching_up())
-            && *outcome == EntityOutcome::Change(CommitOutcome::Applied)
-        {
-            entities::stamp_timers(target, change, self.time_ms)?;
-        }
-        Ok(())
-    }
-
-    /// Continues to expire the messages and fire the timers that became due when a forward jump of
-    /// the wall clock was confirmed. Checks up to `limit` messages per call.
-    pub(super) fn catch_up(
-        &mut self,
-        ctx: &mut ApplyContext<'_>,
-        limit: u32,
-    ) -> Result<(), storage::Error> {
-        let Some(CatchUpScan { skipped, mut next_message, mut next_timer }) =
-            self.clock_jumps.catch_up.take()
-        else {
-            return Ok(());
-        };
-        if let Some(from) = next_message {
-            next_message = self.expire_skipped(ctx, skipped, &from, limit as usize)?;
-        }
-        if let Some(from) = next_timer {
-            // Use a larger limit for timers than for messages. Most entries in the index of due
-            // times are idempotency keys, which are cheap to delete.
-            let limit = MAX_EXPIRE_BATCH as usize;
-            next_timer =
-                entities::fire_skipped_timers(ctx.rows, &mut self.ledger, skipped, &from, limit)?;
-            ctx.emit(|| Effect::EntityMessagesPending);
-        }
-        if next_message.is_some() || next_timer.is_some() {
-            self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
-        }
-        self.clock_jumps.write(ctx.rows);
-        Ok(())
-    }
-
-    /// Removes the messages that have expired because of a confirmed forward jump of the wall
-    /// clock. Only messages that were accepted before the jump are affected.
-    ///
-    /// Checks up to `limit` entries in the index of expiry times. Returns the key at which the next
-    /// call must continue, or `None` if the scan is complete.
-    fn expire_skipped(
-        &mut self,
-        ctx: &mut ApplyContext<'_>,
-        skipped: SkippedTime,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Option<Bytes>, storage::Error> {
-        ctx.mailboxes.flush_messages(ctx.rows);
-        let first = layout::expiry_from(0);
-        let end = layout::expiry_from(skipped.expired_until_ms.saturating_add(1));
-        let entries = ctx.rows.scan(from.max(&first), &end, limit + 1)?;
-        for (key, _) in entries.iter().take(limit) {
-            let (_, mailbox, priority, seq) =
-                layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
-            if !self.ownership.owns(mailbox.slot()) {
-                continue;
-            }
-            let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
-            // If the row is missing, the message has been confirmed by a WebSocket Pong and is
-            // stored under another key. Skip that message, because the time for which it is kept
-            // may have started after the clock jump.
-            let Some(value) = value else { continue };
-            if rows::decode::<MessageRow<'_>>(&value)?.accepted_ms < skipped.written_before_ms {
-                let (position, reason) = ((priority, seq), RemovalReason::Expired);
-                self.remove(ctx, &mailbox, position, reason)?;
-                let max_gaps = self.config.max_gaps;
-                ctx.mailboxes.add_gap(ctx.rows, &mailbox, (position, reason), max_gaps)?;
-                ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
-            }
-        }
-        Ok(entries.get(limit).map(|(key, _)| Bytes::copy_from_slice(key)))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     //! Tests of how a shard handles its messages, timers and dates when the wall clock jumps.
 
+    use bytes::Bytes;
     use heliograph_cluster_api::entities::{
         ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
     };
+    use heliograph_storage::RowsRead as _;
 
     use super::*;
     use crate::{
         machine::{
-            Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, Register, ShardConfig,
-            queries,
+            Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, EntityCommand, Register,
+            ShardConfig, entities, queries,
             test_support::{TestShard, mailbox, message, register},
         },
-        model::{DeviceId, Priority, Slot},
+        model::{DeviceId, Slot},
     };
 
     const HOUR: u64 = 60 * 60 * 1000;
@@ -321,14 +174,14 @@ mod tests {
             !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
             "the confirmation should change nothing, because the wall clock is correct again"
         );
-        assert_eq!(**shard.machine.calendar(), Calendar::default());
+        assert_eq!(shard.machine.calendar().to_date_ms(BASE_MS + 1), BASE_MS + 1);
         assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
         expire(&mut shard, BASE_MS + DAY + 1);
         assert_eq!((pending(&shard).0.len(), timers_fired(&shard)), (0, 1));
     }
 
     #[test]
-    fn confirmation_expires_only_data_written_before_jump() {
+    fn confirmation_moves_dates_and_keeps_remaining_ttl() {
         let mut shard = shard_at(BASE_MS);
         for (number, id, ttl_ms) in [(1, "short", HOUR), (2, "medium", DAY), (3, "long", 3 * DAY)] {
             send(&mut shard, id, ttl_ms);
@@ -347,24 +200,11 @@ mod tests {
 
         expire(&mut shard, BASE_MS + 1_000);
         let (ids, dates) = pending(&shard);
-        assert_eq!(ids, ["long", "during", "after"]);
-        assert_eq!(dates, [BASE_MS, BASE_MS + 2 * DAY, BASE_MS + 2 * DAY + 2]);
-        assert_eq!(timers_fired(&shard), 2);
+        assert_eq!((ids.len(), timers_fired(&shard)), (5, 0));
+        assert_eq!(dates[2..], [BASE_MS, BASE_MS + 2 * DAY, BASE_MS + 2 * DAY + 2]);
         expire(&mut shard, BASE_MS + HOUR);
-        assert_eq!((pending(&shard).0, timers_fired(&shard)), (vec!["long".to_owned()], 4));
-    }
-
-    #[test]
-    fn confirmation_does_not_expire_retained_messages() {
-        let mut shard = shard_at(BASE_MS);
-        send(&mut shard, "retained", 30 * DAY);
-        report_clock(&mut shard, BASE_MS + 2 * DAY, None);
-        let items = vec![(Priority::Normal, 1)];
-        let retain = Command::Retain { mailbox: mailbox(1), items, retention_ms: DAY };
-        assert_eq!(shard.apply_one(retain), CommandOutcome::Acknowledged { count: 1 });
-        assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
-        expire(&mut shard, BASE_MS + 1_000);
-        assert_eq!(pending(&shard).0, ["retained"]);
+        assert_eq!(pending(&shard).0, ["medium", "long"]);
+        assert_eq!(timers_fired(&shard), 3);
     }
 
     #[test]
@@ -389,44 +229,22 @@ mod tests {
     }
 
     #[test]
-    fn reset_after_mistaken_confirmation_stops_catch_up() {
+    fn reset_undoes_a_mistaken_confirmation() {
         let mut shard = shard_at(BASE_MS);
         send(&mut shard, "before", DAY);
         report_clock(&mut shard, BASE_MS + YEAR, CONFIRM);
         send(&mut shard, "during", DAY);
+        expire(&mut shard, BASE_MS + 1);
         assert!(report_clock(&mut shard, BASE_MS + 2, RESET));
-        expire(&mut shard, BASE_MS + 1_000);
         assert_eq!(pending(&shard).1, [BASE_MS, BASE_MS + 1]);
-    }
-
-    #[test]
-    fn clock_correction_after_mistaken_reset_expires_nothing() {
-        // Each step has the time by which the wall clock is behind.
-        let corrections: [&[_]; 3] = [
-            &[(0, CONFIRM)],
-            &[(YEAR + 2 * HOUR, RESET), (0, CONFIRM)],
-            &[(YEAR - 2 * DAY, CONFIRM), (2 * HOUR, CONFIRM), (0, CONFIRM)],
-        ];
-        for steps in corrections {
-            let mut shard = shard_at(BASE_MS);
-            send(&mut shard, "before", DAY);
-            for (behind_ms, action) in [(YEAR, RESET)].iter().chain(steps) {
-                assert!(report_clock(&mut shard, BASE_MS - behind_ms, *action));
-                expire(&mut shard, BASE_MS + 1_000);
-            }
-            assert_eq!(pending(&shard).0, ["before"]);
-            assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
-            expire(&mut shard, BASE_MS + 2_000);
-            assert!(pending(&shard).0.is_empty());
-        }
     }
 
     #[test]
     fn calendar_remembers_the_dates_of_64_stops() {
         let (mut calendar, step) = (Calendar::default(), DowntimeStep::Record);
         for stop in 1..=64 {
-            calendar.update_downtime(stop, stop + stop * DAY, Some(step));
-            calendar.update_downtime(stop, stop + stop * DAY, Some(DowntimeStep::Confirm));
+            calendar.observe(stop, stop + stop * DAY, Some(step));
+            calendar.observe(stop, stop + stop * DAY, Some(DowntimeStep::Confirm));
         }
         assert!((0..=64).all(|stop| calendar.to_date_ms(stop) == stop + stop * DAY));
     }
@@ -465,11 +283,11 @@ mod tests {
     #[test]
     fn jump_is_stable_one_day_after_last_large_change() {
         let mut calendar = Calendar::default();
-        calendar.observe(BASE_MS, BASE_MS + YEAR);
-        calendar.observe(BASE_MS + HOUR, BASE_MS + YEAR + HOUR + HOUR / 2);
+        calendar.observe(BASE_MS, BASE_MS + YEAR, None);
+        calendar.observe(BASE_MS + HOUR, BASE_MS + YEAR + HOUR + HOUR / 2, None);
         assert!(!calendar.is_jump_stable(BASE_MS + DAY - 1, DAY));
         assert!(calendar.is_jump_stable(BASE_MS + DAY, DAY));
-        calendar.observe(BASE_MS + 2 * HOUR, BASE_MS + 2 * YEAR);
+        calendar.observe(BASE_MS + 2 * HOUR, BASE_MS + 2 * YEAR, None);
         assert!(!calendar.is_jump_stable(BASE_MS + DAY, DAY));
         assert!(calendar.is_jump_stable(BASE_MS + 2 * HOUR + DAY, DAY));
     }
@@ -481,7 +299,7 @@ mod tests {
             [0, DAY, DAY + HOUR].map(|skew_ms| calendar.has_recorded(BASE_MS, BASE_MS + skew_ms))
         };
         assert_eq!(recorded(&calendar), [true, false, false]);
-        calendar.observe(BASE_MS, BASE_MS + DAY);
+        calendar.observe(BASE_MS, BASE_MS + DAY, None);
         assert_eq!(recorded(&calendar), [false, true, false]);
     }
 
@@ -489,10 +307,10 @@ mod tests {
     fn calendar_stays_bounded_and_keeps_recent_dates() {
         let mut calendar = Calendar::default();
         for outage in 1..=1_000 {
-            calendar.observe(BASE_MS + outage, BASE_MS + outage + outage * DAY);
-            calendar.confirm(BASE_MS + outage).unwrap();
+            calendar.observe(BASE_MS + outage, BASE_MS + outage + outage * DAY, None);
+            assert!(calendar.confirm());
         }
-        assert!(rows::encode(&calendar, 0).len() < 2_000);
+        assert!(rows::encode(&calendar, 0).len() < 3_000);
         assert_eq!(calendar.to_date_ms(BASE_MS + 990), BASE_MS + 990 + 990 * DAY);
     }
 
@@ -534,9 +352,6 @@ mod tests {
         let mut shard = shard_at(9);
         shard.apply_one(command);
         let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
-        assert_eq!(
-            hex::encode(&row[1..]),
-            "929891920ace00018696c000900000000093920ace000186a0c400c400"
-        );
+        assert_eq!(hex::encode(&row[1..]), "9491920ace00018696c09091920ace00018696");
     }
 }

@@ -29,16 +29,16 @@ mod split;
 mod split_model_tests;
 mod statistics;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::Epoch;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use self::clock_jumps::ClockJumpState;
 use super::{
-    Command, CommandBatch, CommandOutcome, Effect, LedgerAccount, MergedRows, MessageCounts,
-    Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, ShardConfig, ShardQuotas, UsageTotals,
+    Calendar, Command, CommandBatch, CommandOutcome, Effect, LedgerAccount, MergedRows,
+    MessageCounts, Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, ShardConfig,
+    ShardQuotas, UsageTotals,
     apply_context::ApplyContext,
     blobs::BlobTracker,
     devices::{api_keys, charges::charge_device, registration},
@@ -87,7 +87,7 @@ pub struct ShardStateMachine {
     expiry_floor_ms: u64,
     /// The same bound for the index of timers and idempotency keys.
     due_floor_ms: u64,
-    clock_jumps: ClockJumpState,
+    calendar: Arc<Calendar>,
     /// The lower bound for the sequence numbers of new messages.
     seq_floor: Epoch,
     dedup: DedupTable,
@@ -122,7 +122,7 @@ impl ShardStateMachine {
             time_ms: clock.time_ms,
             expiry_floor_ms: 0,
             due_floor_ms: 0,
-            clock_jumps: ClockJumpState::load(rows)?,
+            calendar: Arc::new(rows::read(rows, &layout::calendar())?.unwrap_or_default()),
             seq_floor: rows::read_epoch(rows)?,
             dedup: DedupTable::load(rows, &config, clock.next_dedup_bucket)?,
             mailboxes: MailboxCache::default(),
@@ -305,9 +305,6 @@ impl ShardStateMachine {
         rows: &dyn RowsRead,
         until_ms: u64,
     ) -> Result<Option<u64>, storage::Error> {
-        if self.clock_jumps.is_catching_up() {
-            return Ok(Some(self.time_ms));
-        }
         let found = self.expired_entries(rows, until_ms, 1)?;
         let first = found.first().map(|(key, _)| layout::parse_expiry(key));
         let first = first.map(|entry| entry.ok_or(rows::corruption("expiry key"))).transpose()?;
@@ -375,10 +372,7 @@ impl ShardStateMachine {
             Command::Retain { mailbox, items, retention_ms } => {
                 self.acknowledge(ctx, mailbox, items, Some(*retention_ms))
             }
-            Command::Expire { limit } => {
-                self.catch_up(ctx, (*limit).min(MAX_EXPIRE_BATCH))?;
-                self.expire(ctx, (*limit).min(MAX_EXPIRE_BATCH))
-            }
+            Command::Expire { limit } => self.expire(ctx, (*limit).min(MAX_EXPIRE_BATCH)),
             Command::Clock(command) => Ok(self.adjust_clock(ctx, *command)),
             Command::Entities(command) => self.apply_entity_command(ctx, command),
             Command::UpdateContacts(update) => {
@@ -444,7 +438,6 @@ impl ShardStateMachine {
         if let EntityCommand::StartEpoch { .. } = command {
             self.seq_floor = rows::read_epoch(ctx.rows)?;
         }
-        self.stamp_timers(ctx.rows, command, &applied.outcome)?;
         self.enqueue_internal(ctx, &applied.mailbox_messages)?;
         if applied.needs_dispatch {
             ctx.emit(|| Effect::EntityMessagesPending);

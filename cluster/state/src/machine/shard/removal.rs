@@ -87,7 +87,7 @@ impl ShardStateMachine {
             ctx.emit(|| Effect::Removed { mailbox, items, reason });
         }
         let has_more_timers = self.process_due(ctx, limit as usize)?;
-        let has_more = next.is_some() || has_more_timers || self.clock_jumps.is_catching_up();
+        let has_more = next.is_some() || has_more_timers;
         Ok(CommandOutcome::Expired { count, has_more })
     }
 

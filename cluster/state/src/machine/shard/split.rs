@@ -242,18 +242,15 @@ impl ShardStateMachine {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::{
-        admin::ClockAction,
-        entities::{
-            EntityKind,
-            index::{self, IndexId},
-        },
+    use heliograph_cluster_api::entities::{
+        EntityKind,
+        index::{self, IndexId},
     };
 
     use super::*;
     use crate::{
         machine::{
-            ClockCommand, Enqueue, EntityAddress, OutboxFork, RoutedMessage, ShardConfig,
+            Enqueue, EntityAddress, OutboxFork, RoutedMessage, ShardConfig,
             entities::queries as entity_queries,
             queries,
             test_support::{TestShard, mailbox, message, with_blob},
@@ -339,23 +336,6 @@ mod tests {
         assert_eq!(served(&parent), [true, false]);
         parent.split_in_half();
         assert_eq!(served(&parent), [false, true]);
-    }
-
-    #[test]
-    fn confirmed_clock_jump_expires_only_owned_messages() {
-        let mut parent = shard_with_messages(1);
-        parent.split_in_half();
-        for action in [None, Some(ClockAction::Confirm)] {
-            parent.apply_one(Command::Clock(ClockCommand {
-                wall_ms: 1 << 40,
-                action,
-                downtime: None,
-            }));
-        }
-        parent.apply_one(Command::Expire { limit: 9 });
-        let has_message =
-            |to| queries::mailbox_counts(&parent.merged_rows(), &mailbox(to)).unwrap().bytes > 0;
-        assert_eq!([LOWER, UPPER].map(has_message), [false, true]);
     }
 
     #[test]

@@ -7,15 +7,12 @@
 //! The *confirmed date* is shard time plus the jumps that have been accepted as correct.
 //!
 //! A forward gap that no running node has seen is *downtime*: the shard was probably just stopped.
-//! Downtime moves the date without an operator, and never makes data expire.
+//! Downtime moves the date without an operator. No change of the date makes data expire.
 //! `docs/adr/0020-clock-jumps.md` explains the design.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    admin::ClockAction,
-    entities::{ClockOffsets, CreationTime},
-};
+use heliograph_cluster_api::{admin::ClockAction, entities::ClockOffsets};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, MAX_ELECTION_GAP_MS};
@@ -67,18 +64,6 @@ struct Jump {
     stable_skew_ms: i64,
 }
 
-/// The period that the wall clock skipped in a forward jump that was confirmed as correct. It
-/// determines which data has expired because of the jump.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SkippedTime {
-    /// The time of the wall clock jump, in shard time. Only data that was written before this time
-    /// can expire because of the jump.
-    pub(crate) written_before_ms: u64,
-    /// The end of the period that the wall clock skipped, expressed in shard time. Data that was
-    /// written before the jump has expired if its deadline is not later than this time.
-    pub(crate) expired_until_ms: u64,
-}
-
 /// Converts shard times to wall clock dates. The two differ only after the wall clock has jumped,
 /// so the default calendar leaves every time unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,22 +75,15 @@ pub struct Calendar {
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// How far resets have moved the shard's date backward, in milliseconds, minus the part that
-    /// confirmed forward jumps have undone since.
-    reset_ms: u64,
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
     /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
-    /// See [`ClockOffsets::corrected_ms`].
-    corrected_ms: u64,
-    /// See [`ClockOffsets::adjusted_at_ms`].
-    adjusted_at_ms: u64,
-    /// The total time by which older data may look too new, in milliseconds: downtime that the wall
-    /// clock has taken back, and gaps that were dated from an earlier jump.
-    hidden_ms: u64,
-    /// Like `reset_ms`, but reduced by downtime instead of jumps. Either may be the correction of a
-    /// mistaken reset, so neither may use up the other's allowance.
-    reset_for_downtime_ms: u64,
+    /// The latest forward jumps and stops, oldest first. Each pair holds a shard time, and the value
+    /// of [`ClockOffsets::skipped_ms`] from then on.
+    skips: Vec<(u64, u64)>,
+    /// See [`ClockOffsets::disputed_ms`]. Only a leader sets it, in its copy of the calendar.
+    #[serde(skip)]
+    pub disputed_ms: u64,
 }
 
 impl Calendar {
@@ -116,15 +94,24 @@ impl Calendar {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
             downtime_ms: self.downtime_ms(),
-            corrected_ms: self.corrected_ms,
-            erased_ms: self.reset_ms.saturating_add(self.hidden_ms),
-            adjusted_at_ms: self.adjusted_at_ms,
+            skipped_ms: self.skipped_ms_at(u64::MAX),
+            disputed_ms: self.disputed_ms,
         }
     }
 
     /// Returns how far a correct wall clock is expected to be ahead of the shard time.
     pub fn expected_offset_ms(&self) -> i64 {
         self.offsets().confirmed_ms.saturating_add(self.downtime_ms())
+    }
+
+    /// Returns how far the wall clock was ahead of the shard time when it was last observed.
+    fn wall_offset_ms(&self) -> i64 {
+        let ClockOffsets { confirmed_ms, jump_ms, .. } = self.offsets();
+        confirmed_ms.saturating_add(jump_ms)
+    }
+
+    fn skipped_ms_at(&self, time_ms: u64) -> u64 {
+        self.skips.iter().rfind(|(from_ms, _)| *from_ms <= time_ms).map_or(0, |skip| skip.1)
     }
 
     fn downtime_ms(&self) -> i64 {
@@ -142,10 +129,10 @@ impl Calendar {
             .saturating_add_signed(jump.map_or(0, |jump| jump.skew_ms))
     }
 
-    /// Returns the longest time that can have passed between two shard times.
-    pub fn max_age(&self, shard_ms: u64, now_ms: u64) -> Duration {
-        let created = CreationTime { shard_ms, date_ms: self.to_date_ms(shard_ms) };
-        self.offsets().max_age(created, now_ms)
+    /// Returns the longest time that can have passed between two shard times, in milliseconds.
+    pub fn max_age_ms(&self, shard_ms: u64, now_ms: u64) -> u64 {
+        let skipped_ms = self.skipped_ms_at(u64::MAX) - self.skipped_ms_at(shard_ms);
+        now_ms.saturating_sub(shard_ms).saturating_add(skipped_ms).saturating_add(self.disputed_ms)
     }
 
     /// Converts the acceptance times of messages to dates, for delivery to a client.
@@ -161,8 +148,7 @@ impl Calendar {
     /// Converts a wall clock time to a shard time. The conversion uses the current offset between
     /// the two clocks, so `wall_ms` must be recent.
     pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
-        let ClockOffsets { confirmed_ms, jump_ms, .. } = self.offsets();
-        wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
+        wall_ms.saturating_sub_signed(self.wall_offset_ms())
     }
 
     /// Returns by how many milliseconds `wall_ms` is ahead of the date that the shard accepts as
@@ -202,9 +188,23 @@ impl Calendar {
         self.jump.is_none() && self.downtimes.first().is_some_and(is_old)
     }
 
+    /// Records the difference between a wall clock reading and the date that the shard accepts as
+    /// correct, as downtime or as a jump.
+    pub fn observe(&mut self, time_ms: u64, wall_ms: u64, step: Option<DowntimeStep>) {
+        let previous_ms = self.wall_offset_ms();
+        self.update_downtime(time_ms, wall_ms, step);
+        self.update_jump(time_ms, wall_ms);
+        let gap_ms = self.wall_offset_ms().saturating_sub(previous_ms);
+        if gap_ms >= JUMP_THRESHOLD_MS.cast_signed() {
+            self.skips.push((time_ms, self.skipped_ms_at(u64::MAX).saturating_add_signed(gap_ms)));
+            // Data from before the remaining entries then counts as older than it is.
+            self.skips.drain(..self.skips.len().saturating_sub(MAX_PERIODS));
+        }
+    }
+
     /// Changes the recorded downtime as far as that explains `wall_ms`. A wall clock that goes back
     /// by no more than the unconfirmed downtime shows that the downtime was a wrong clock.
-    pub fn update_downtime(&mut self, time_ms: u64, wall_ms: u64, step: Option<DowntimeStep>) {
+    fn update_downtime(&mut self, time_ms: u64, wall_ms: u64, step: Option<DowntimeStep>) {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         let is_large = |skew_ms: i64| skew_ms.unsigned_abs() > LARGE_JUMP_THRESHOLD_MS;
         let is_stop = step == Some(DowntimeStep::Record)
@@ -220,9 +220,7 @@ impl Calendar {
                 let taken_ms = excess_ms.min(*length_ms);
                 *length_ms -= taken_ms;
                 excess_ms -= taken_ms;
-                self.hidden_ms = self.hidden_ms.saturating_add(taken_ms.unsigned_abs());
             }
-            self.adjusted_at_ms = time_ms;
             self.downtimes.retain(|(_, length_ms)| *length_ms > 0);
         }
         if step == Some(DowntimeStep::Confirm) || self.downtimes.len() > MAX_PERIODS {
@@ -230,28 +228,17 @@ impl Calendar {
         }
     }
 
-    /// Adds up to `count` of the oldest downtimes to the confirmed date. No data expires.
+    /// Adds up to `count` of the oldest downtimes to the confirmed date.
     fn confirm_downtimes(&mut self, count: usize) {
         let later = self.downtimes.split_off(count.min(self.downtimes.len()));
         for (from_ms, length_ms) in std::mem::replace(&mut self.downtimes, later) {
             self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(length_ms));
-            let corrected_ms = length_ms.unsigned_abs().min(self.reset_for_downtime_ms);
-            self.reset_for_downtime_ms -= corrected_ms;
-            self.record_correction(from_ms, corrected_ms);
         }
     }
 
-    /// Records that a forward step of the date may only have undone a reset by `corrected_ms`.
-    fn record_correction(&mut self, time_ms: u64, corrected_ms: u64) {
-        if corrected_ms > 0 {
-            self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
-            self.adjusted_at_ms = self.adjusted_at_ms.max(time_ms);
-        }
-    }
-
-    /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
-    /// large difference as a clock jump, and clears the recorded jump if the difference is small.
-    pub fn observe(&mut self, time_ms: u64, wall_ms: u64) {
+    /// Records a large difference between `wall_ms` and the expected date as a clock jump, and
+    /// clears the recorded jump if the difference is small.
+    fn update_jump(&mut self, time_ms: u64, wall_ms: u64) {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         let new_jump =
             Jump { since_ms: time_ms, skew_ms, stable_since_ms: time_ms, stable_skew_ms: skew_ms };
@@ -263,31 +250,19 @@ impl Calendar {
             {
                 Some(Jump { skew_ms, ..jump })
             }
-            // The wall clock has jumped again. Keep the time of the first jump, because the real gap
-            // may lie there, and newer data must not expire for it.
-            Some(jump) => {
-                let gap_ms = skew_ms.saturating_sub(jump.skew_ms).max(0).unsigned_abs();
-                (self.hidden_ms, self.adjusted_at_ms) =
-                    (self.hidden_ms.saturating_add(gap_ms), time_ms);
-                Some(Jump { since_ms: jump.since_ms, ..new_jump })
-            }
+            // The wall clock has jumped again, and has been wrong since the first jump.
+            Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
             None => Some(new_jump),
         };
     }
 
-    /// Accepts the recorded forward jump of the wall clock as correct, and returns the period that
-    /// the jump skipped. Returns `None` if no forward jump is recorded.
-    pub(crate) fn confirm(&mut self, time_ms: u64) -> Option<SkippedTime> {
-        let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
+    /// Accepts the recorded forward jump of the wall clock as correct. Returns `false` if no forward
+    /// jump is recorded.
+    pub(crate) fn confirm(&mut self) -> bool {
+        let Some(jump) = self.jump.take_if(|jump| jump.skew_ms > 0) else { return false };
         self.confirm_downtimes(usize::MAX);
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        // An earlier reset may have been a mistake, which this jump corrects in whole or in part.
-        // That part must not expire any data.
-        let corrected_ms = jump.skew_ms.unsigned_abs().min(self.reset_ms);
-        self.reset_ms -= corrected_ms;
-        self.record_correction(time_ms, corrected_ms);
-        let expired_until_ms = time_ms.saturating_add(jump.skew_ms.unsigned_abs() - corrected_ms);
-        Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
+        true
     }
 
     /// Accepts the recorded backward jump of the wall clock as correct, and moves the shard's date
@@ -296,7 +271,7 @@ impl Calendar {
     /// The dates of stored data move back by the size of the jump if they are later than `wall_ms`.
     /// Earlier dates do not change, because they may have been recorded before the wall clock
     /// became wrong.
-    pub(crate) fn reset(&mut self, time_ms: u64, wall_ms: u64) -> bool {
+    pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         self.confirm_downtimes(usize::MAX);
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());
@@ -307,10 +282,6 @@ impl Calendar {
         });
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
         self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        self.reset_ms = self.reset_ms.saturating_add(jump.skew_ms.unsigned_abs());
-        self.reset_for_downtime_ms =
-            self.reset_for_downtime_ms.saturating_add(jump.skew_ms.unsigned_abs());
-        self.adjusted_at_ms = time_ms;
         true
     }
 
@@ -326,55 +297,31 @@ impl Calendar {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
-    #[test]
-    fn age_bounds_hold_when_the_wall_clock_was_wrongly_behind() {
-        let (day, day_ms) = (Duration::from_secs(86_400), 86_400_000);
-        let start_ms = 100 * day_ms;
-        let mut calendar = Calendar::default();
-        calendar.update_downtime(start_ms + 1, start_ms + 5 * day_ms, Some(DowntimeStep::Record));
-        calendar.update_downtime(start_ms + 2, start_ms, None);
-        assert!(calendar.max_age(start_ms, start_ms + 3) > 4 * day);
-        assert!(calendar.max_age(start_ms + 3, start_ms + 4) < day);
+    const DAY_MS: i64 = 86_400_000;
 
-        let wrong_ms = start_ms + 5 - 45 * day_ms;
-        calendar.observe(start_ms + 5, wrong_ms);
-        assert!(calendar.reset(start_ms + 5, wrong_ms));
-        calendar.observe(start_ms + 6, start_ms + 6);
-        calendar.confirm(start_ms + 6).unwrap();
-        let min_age = |date_ms| calendar.offsets().min_age(date_ms, start_ms + 3 * day_ms);
-        assert_eq!(min_age(wrong_ms), 3 * day - Duration::from_millis(5));
-        assert_eq!(min_age(start_ms + day_ms), 2 * day);
-    }
-
-    #[test]
-    fn correction_of_a_reset_ages_nothing_when_it_looks_like_downtime() {
-        let (start_ms, error_ms) = (10_000_000_000, 5 * 86_400_000);
-        let mut calendar = Calendar::default();
-        calendar.observe(start_ms, start_ms - error_ms);
-        assert!(calendar.reset(start_ms, start_ms - error_ms));
-        for step in [DowntimeStep::Record, DowntimeStep::Confirm] {
-            calendar.update_downtime(start_ms, start_ms, Some(step));
-        }
-        assert_eq!(calendar.offsets().confirmed_ms, 0);
-        assert_eq!(calendar.offsets().min_age(start_ms - error_ms, start_ms), Duration::ZERO);
-        // The downtime may also have been real, and the correction may come only now.
-        calendar.observe(start_ms, start_ms + error_ms);
-        assert_eq!(calendar.confirm(start_ms).unwrap().expired_until_ms, start_ms);
-    }
-
-    #[test]
-    fn data_from_after_the_first_of_several_jumps_does_not_expire() {
-        let (start_ms, day_ms) = (10_000_000_000, 86_400_000);
-        for days in [&[-3, 2][..], &[10, -12, 10]] {
-            let mut calendar = Calendar::default();
-            for (time_ms, days) in (start_ms..).zip(days) {
-                calendar.observe(time_ms, u64::saturating_add_signed(time_ms, days * day_ms));
+    proptest! {
+        /// Any forward step of the wall clock may have been a stop, whatever happens afterward.
+        #[test]
+        fn max_age_includes_every_later_step_and_no_earlier_step(
+            steps in prop::collection::vec((-9..=9_i64, 0..5_u8), 1..30),
+        ) {
+            let (mut calendar, mut days, start_ms) = (Calendar::default(), 0, 1 << 40);
+            for (time_ms, (step, event)) in (start_ms..).zip(&steps) {
+                days += step;
+                let wall_ms = u64::saturating_add_signed(time_ms, days * DAY_MS);
+                let downtime = [DowntimeStep::Record, DowntimeStep::Confirm];
+                calendar.observe(time_ms, wall_ms, downtime.get(usize::from(*event)).copied());
+                let _ = *event == 2 && calendar.confirm() || *event == 3 && calendar.reset(wall_ms);
             }
-            assert_eq!(calendar.confirm(start_ms + 9).unwrap().written_before_ms, start_ms);
-            // The real gap may also have been the last jump, so the data is not new either.
-            assert!(calendar.max_age(start_ms, start_ms + 9) >= Duration::from_hours(48));
+            for (time_ms, later) in (start_ms - 1..).zip(0..=steps.len()) {
+                let expected: i64 = steps[later..].iter().map(|(step, _)| step.max(&0)).sum();
+                let age_ms = calendar.max_age_ms(time_ms, time_ms);
+                prop_assert_eq!(age_ms.cast_signed(), expected * DAY_MS);
+            }
         }
     }
 }

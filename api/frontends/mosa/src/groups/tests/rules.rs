@@ -424,18 +424,12 @@ fn file_that_is_shared_again_lasts_as_long_as_a_new_message() {
 }
 
 #[test]
-fn jump_of_the_clock_expires_entries_and_the_group_only_after_it_is_confirmed() {
+fn confirmed_jump_of_the_clock_expires_nothing() {
     let mut group = Fixture::new(&["bob"]);
-    let (early, jump_ms) = (group.send("bob", "1").unwrap(), GROUP_TTL_MS.cast_signed());
-    group.entity.offsets.jump_ms = jump_ms;
+    let early = group.send("bob", "1").unwrap();
+    group.entity.offsets.confirmed_ms = GROUP_TTL_MS.cast_signed();
     assert_eq!(group.sweep(0), Some(TTL_MS));
     assert_eq!(group.positions("alice"), [group.epoch, early]);
-    let during_jump = group.send("bob", "2").unwrap();
-    group.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, ..Default::default() };
-    assert_eq!(group.sweep(0), Some(TTL_MS));
-    assert_eq!(group.positions("alice"), [during_jump]);
-    group.entity.offsets.confirmed_ms += jump_ms;
-    assert_eq!(group.sweep_until_empty(), 0);
 }
 
 #[test]
