@@ -202,7 +202,6 @@ fn restart_file(
         message_id: previous.message_id.clone(),
         expires_ms: previous.expires_ms,
         is_unaddressed: previous.is_unaddressed,
-        has_named_recipient: previous.has_named_recipient && !previous.is_unaddressed,
         attempts: previous.attempts,
         dedup_until_ms: previous.dedup_until_ms,
         ..new_file_row(txn, incoming, max_ttl)?
@@ -241,7 +240,9 @@ fn add_recipient(
         Some(_) => Some(generate_message_id(txn)),
     };
     let expires = txn.deadline(ttl)?;
-    txn.put(row_key, &RecipientRow::new(recipient.clone(), message_id, expires));
+    let added_seconds = sent_at.unwrap_or_default().client_seconds;
+    let row = RecipientRow::new(recipient.clone(), message_id, expires);
+    txn.put(row_key, &RecipientRow { added_seconds, ..row });
     Ok(true)
 }
 
@@ -545,6 +546,17 @@ pub(super) struct Cancellation<'a> {
     pub(super) block: Duration,
 }
 
+/// Returns `true` if a cancellation was sent before the upload began or named `recipient`. Such a
+/// request was delayed, and concerns an earlier upload with the same id.
+pub(super) fn is_cancellation_outdated(
+    txn: &mut Transaction<'_>,
+    file: &FileRow,
+    (recipient, sent_at): (&DeviceId, RequestTime),
+) -> Result<bool, TxnError> {
+    let added_seconds = find_recipient(txn, recipient)?.map_or(0, |row| row.added_seconds);
+    Ok(sent_at.client_seconds < added_seconds.max(file.attempts.first_chunk_seconds))
+}
+
 /// Cancels the file for one recipient, or entirely if it has no recipients yet. Returns `true` if
 /// anything was cancelled.
 ///
@@ -557,6 +569,9 @@ pub(super) fn cancel_for_recipient(
 ) -> Result<bool, TxnError> {
     let file = live_file(txn)?.filter(|file| file.sender == *sender);
     let Some(mut file) = file else { return Ok(false) };
+    if is_cancellation_outdated(txn, &file, (recipient, sent_at))? {
+        return Ok(false);
+    }
     let (own, others): (Vec<_>, Vec<_>) =
         recipient_rows(txn)?.into_iter().partition(|row| row.device == *recipient);
     let is_recipient = own.iter().any(|row| row.cancelled_at.is_none())
@@ -567,7 +582,9 @@ pub(super) fn cancel_for_recipient(
         let row = RecipientRow::new(recipient.clone(), message_id, expires);
         txn.put(recipient_key(recipient), &RecipientRow { cancelled_at: Some(sent_at), ..row });
     }
-    if file.is_shared || others.iter().any(|row| row.cancelled_at.is_none()) {
+    // Messages add their recipients again when the sender starts over.
+    let starts_over = recipient == sender && !file.has_named_recipient && !file.is_complete();
+    if file.is_shared || !starts_over && others.iter().any(|row| row.cancelled_at.is_none()) {
         return Ok(is_recipient);
     }
     if file.is_complete() && !file.has_named_recipient && recipient != sender {
@@ -1142,6 +1159,37 @@ mod tests {
             let row = file.get::<FileRow>("").unwrap().unwrap();
             assert_eq!((row.name.as_str(), row.wants_receipt, row.ttl), ("", false, new.ttl));
         }
+    }
+
+    #[test]
+    fn delayed_cancellation_spares_a_later_upload_and_a_later_recipient() {
+        let mut file = TestEntity::new(entity());
+        for (name, client_seconds) in [("bob", 0), ("carol", 1)] {
+            let mut chunk = incoming_chunk(0, 1, Some(name));
+            chunk.sent_at.client_seconds = client_seconds;
+            upload(&mut file, &chunk).unwrap();
+        }
+        let cancel = |file: &mut _, name| try_cancel(file, &device("alice"), &device(name)).0;
+        assert_eq!(["carol", "bob"].map(|name| cancel(&mut file, name)), [false, true]);
+
+        let (mut file, mut chunk) = (TestEntity::new(entity()), incoming_chunk(0, 1, None));
+        chunk.sent_at.client_seconds = 1;
+        upload(&mut file, &chunk).unwrap();
+        assert!(!cancel(&mut file, "alice"));
+    }
+
+    #[test]
+    fn upload_can_start_over_without_a_recipient_whoever_was_added_before() {
+        let mut file = TestEntity::new(entity());
+        upload(&mut file, &incoming_chunk(0, 2, Some("bob"))).unwrap();
+        let new = incoming_chunk(0, 1, None);
+        file.transact(|txn| discard_attempt(txn, &new)).unwrap();
+        assert!(upload(&mut file, &new).unwrap().0.needs_matching);
+
+        let mut file = TestEntity::new(entity());
+        upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
+        file.transact(|txn| add_recipients(txn, &[(device("bob"), Duration::MAX)])).unwrap();
+        assert_eq!(chunk_delta(&try_cancel(&mut file, &device("alice"), &device("alice")).1), -1);
     }
 
     #[test]

@@ -176,6 +176,8 @@ pub(super) struct RecipientRow {
     /// The earliest time at which the announcement can expire. After a cancellation, the time from
     /// which a message can add the device again.
     pub(super) expires: Deadline,
+    /// The client's time, in Unix seconds, of the chunk that added the device. Zero for a message.
+    pub(super) added_seconds: u64,
     /// Time of the request that cancelled the file for this device, which is then not a recipient.
     pub(super) cancelled_at: Option<RequestTime>,
 }
@@ -191,6 +193,7 @@ impl RecipientRow {
             downloaded_ranges: Vec::new(),
             message_id,
             expires,
+            added_seconds: 0,
             cancelled_at: None,
         }
     }

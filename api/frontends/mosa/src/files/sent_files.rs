@@ -11,7 +11,7 @@ use heliograph_server::Problem;
 use http::HeaderMap;
 
 use super::{
-    lifecycle::{Cancellation, announcement_id, cancel_for_recipient},
+    lifecycle::{Cancellation, announcement_id, cancel_for_recipient, is_cancellation_outdated},
     rows::{self, FileRow, RequestTime},
     unaddressed::{MAX_MATCH_DELAY, cancel_message, uploads_entity},
     upload::single_upload_file_id,
@@ -33,14 +33,21 @@ fn candidate_files(gateway: &Gateway, sender: &Principal, message: &MessageRef) 
 }
 
 /// Returns the id of the message that announces a file, if the file exists and has this sender.
+/// If `cancelled_at` is given, the file must also be older than that request.
 async fn find_announcement(
     gateway: &Gateway,
     file: &EntityId,
     MessageRef { sender, recipient, .. }: &MessageRef,
+    cancelled_at: Option<RequestTime>,
 ) -> Result<Option<MessageId>, Problem> {
     let read = |txn: &mut Transaction<'_>| {
         let row = txn.get::<FileRow>("")?.filter(|row| row.sender == *sender);
-        row.map(|row| announcement_id(txn, &row, recipient)).transpose()
+        match (row, cancelled_at) {
+            (Some(row), Some(at)) if is_cancellation_outdated(txn, &row, (recipient, at))? => {
+                Ok(None)
+            }
+            (row, _) => row.map(|row| announcement_id(txn, &row, recipient)).transpose(),
+        }
     };
     Ok(gateway.entities.read(file, gateway.deadline(), read).await?)
 }
@@ -52,7 +59,7 @@ pub(crate) async fn file_status(
     message: &MessageRef,
 ) -> Result<Option<MessageStatus>, Problem> {
     for file in candidate_files(gateway, caller, message) {
-        let found = find_announcement(gateway, &file, message).await?;
+        let found = find_announcement(gateway, &file, message, None).await?;
         // A file that has expired has no row, but the relay may still know the announcement.
         let message_id = found.unwrap_or_else(|| {
             MessageId::new(file.key.as_str()).expect("hex digits are a valid message id")
@@ -93,7 +100,10 @@ pub(crate) async fn cancel_file(
     let cancellation = Cancellation { sender, recipient, sent_at, dedup_window, block };
     let mut result = None;
     for file in candidate_files(gateway, caller, message) {
-        let Some(message_id) = find_announcement(gateway, &file, message).await? else { continue };
+        let Some(message_id) = find_announcement(gateway, &file, message, Some(sent_at)).await?
+        else {
+            continue;
+        };
         let announcement = MessageRef { message_id, ..message.clone() };
         let cancel = || gateway.relay.cancel(announcement.clone(), gateway.deadline());
         let mut status = cancel().await?;
