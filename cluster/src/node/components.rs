@@ -94,8 +94,7 @@ impl Components {
         let ClusterRelay { leader, router, large_content, .. } = &*relay;
         let entities = entities::start(router, &process, &membership, &health, &barrier);
         let checker = IntegrityChecker::new(&process, &membership, &replicas, &health);
-        let salvager =
-            Salvager::new(&membership, &replicas, &checker, &shard_time, router, large_content);
+        let salvager = Salvager::new(&membership, &replicas, &checker, router, large_content);
 
         let (controller, reverted) = (Arc::default(), Arc::default());
         let opener =

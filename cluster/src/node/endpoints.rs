@@ -15,7 +15,7 @@ use crate::{
         devices::{admin, contacts, credentials, registration},
         entities::{owned_rows, requests},
         leader::{Leader, key_invalidation},
-        messages::{receive, status},
+        messages::{receive, replay, status},
         routing::Routed,
         sessions::{lease_keeper, subscriptions},
     },
@@ -53,6 +53,7 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
     table.add::<Routed<receive::Receive>>(leader);
     table.add::<Routed<receive::Acknowledge>>(leader);
     table.add::<Routed<status::GetMessageStatus>>(leader);
+    table.add::<Routed<replay::GetShardTime>>(leader);
 
     table.add::<Routed<subscriptions::Subscribe>>(leader);
     table.add::<Routed<subscriptions::UpdateSessions>>(leader);

@@ -43,7 +43,7 @@ use crate::{
         entities::requests::*,
         leader::{key_invalidation::InvalidateKeys, led_shards::*, notifier::*, watch_registry::*},
         mailbox::event::{Deliver, DeliveryPayload, UpdateResult},
-        messages::{receive::*, status::*},
+        messages::{receive::*, replay::GetShardTime, status::*},
         routing::{Routed, ShardRequest},
         sessions::{lease_keeper::*, subscriptions::*},
     },
@@ -334,6 +334,7 @@ fn devices(calls: &mut Calls) {
         is_push_enabled: false,
         network: None,
     };
+    calls.routed(GetShardTime { mailbox, sent_ms: Some(1) }, (2, Some(3)));
     calls.routed(GetDevice { mailbox }, Some(info.clone()));
     calls.routed(ListDevices { from: mailbox }, (vec![info], Some(mailbox)));
     calls.routed(Ban { mailbox, device: device("d"), is_banned: true, deletes_device: false }, ());

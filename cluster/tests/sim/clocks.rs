@@ -257,7 +257,7 @@ fn sim_stop_ages_a_device_even_if_the_clocks_disagree() {
     simulate(1, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
         let owner = register(world.running_node(0).relay().as_ref(), 99).await.device;
-        world.clock_spread_ms = 90_000;
+        world.clock_errors_ms = vec![0, 90_000, 180_000];
         restart_with_clocks(&mut world, 5 * DAY_MS).await;
         let info = world.running_node(0).relay().device(&owner, deadline()).await.unwrap().unwrap();
         assert_eq!(info.age_ms / DAY_MS.unsigned_abs(), 5);

@@ -541,6 +541,17 @@ fn sim_salvage_after_clock_jump_does_not_expire_messages() {
     });
 }
 
+#[test]
+#[ignore = "slow"]
+fn sim_salvage_does_not_depend_on_the_clock_of_the_diverged_node() {
+    simulate(1, |seed| async move {
+        let mut world = start_forked_cluster(seed).await;
+        world.clock_errors_ms = vec![365 * 24 * 60 * 60 * 1000];
+        rejoin_diverged_node(&mut world).await;
+        salvage_and_verify(&world).await;
+    });
+}
+
 /// The intact logs may be on volumes that are not mounted, and need the keys when they return.
 #[test]
 fn sim_nodes_whose_replicas_cannot_open_destroy_no_key() {

@@ -115,8 +115,8 @@ pub(crate) struct World {
     origin: Instant,
     /// Milliseconds by which all wall clocks have jumped.
     clock_jump_ms: Arc<Mutex<i64>>,
-    /// Milliseconds by which the clock of a starting node is ahead of the previous node's.
-    pub(crate) clock_spread_ms: u64,
+    /// Milliseconds by which the clock of each node is ahead, from the node's next start.
+    pub(crate) clock_errors_ms: Vec<u64>,
     pub(crate) fabric: SimFabric,
     disks: Vec<Disk>,
     running: Vec<Option<SimNode>>,
@@ -173,7 +173,7 @@ impl World {
             rng: SmallRng::seed_from_u64(seed),
             origin: Instant::now(),
             clock_jump_ms: Arc::default(),
-            clock_spread_ms: 0,
+            clock_errors_ms: Vec::new(),
             fabric: SimFabric::new(seed),
             disks: (0..node_count).map(|_| Disk::empty()).collect(),
             running: (0..node_count).map(|_| None).collect(),
@@ -261,7 +261,8 @@ impl World {
     /// Starts a node with its existing disk.
     pub(crate) async fn start_node(&mut self, index: usize) {
         self.boot_count += 1;
-        let skew_ms = self.rng.random_range(0..2000) + index as u64 * self.clock_spread_ms;
+        let skew_ms =
+            self.rng.random_range(0..2000) + self.clock_errors_ms.get(index).unwrap_or(&0);
         let rng = SmallRng::seed_from_u64(self.seed ^ self.boot_count << 32);
         let clock = SimClock { origin: self.origin, skew_ms, jump_ms: self.clock_jump_ms.clone() };
         let keys = self.disks[index].open_keys(rng.clone(), clock.wall_ms());

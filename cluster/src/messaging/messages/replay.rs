@@ -2,14 +2,44 @@
 //! replica whose data differed from the leader's.
 
 use heliograph_cluster_api::{Accepted, RelayError};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{large_content::LargeContent, status::GetMessageStatus};
 use crate::{
     machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage, typed::EnqueueResult},
-    messaging::{mailbox::fingerprint, routing::ShardRouter},
-    model::MAX_INLINE_CONTENT_BYTES,
+    messaging::{
+        leader::{Leader, led_shards::LeaderResult},
+        mailbox::fingerprint,
+        routing::{ShardRequest, ShardRouter, Target},
+    },
+    model::{MAX_INLINE_CONTENT_BYTES, MailboxKey},
+    rpc::Call,
 };
+
+/// Reads the clocks of a mailbox's shard. The response is the current shard time, and the date of
+/// the shard time `sent_ms`. Only the leader knows both: another node's wall clock may be wrong, and
+/// its replica may be empty.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetShardTime {
+    pub(crate) mailbox: MailboxKey,
+    pub(crate) sent_ms: Option<u64>,
+}
+
+impl ShardRequest for GetShardTime {
+    const NAME: &str = "GetShardTime";
+    type Response = (u64, Option<u64>);
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
+        let (shard, _) = leader.shards.require_slot_leader(self.mailbox.slot())?;
+        let (now_ms, calendar) = shard.now_with_calendar();
+        Ok((now_ms, self.sent_ms.map(|sent_ms| calendar.to_date_ms(sent_ms))))
+    }
+}
 
 /// Returns whether a recovered message is still in its mailbox or was recently removed from it.
 ///

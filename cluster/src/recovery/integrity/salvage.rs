@@ -40,7 +40,7 @@ use crate::{
     },
     metadata::group_ids::shard_of,
     model::{Blob, MailboxKey},
-    replication::{blobs::ShardTimeEstimator, membership::Membership, replicas::Replicas},
+    replication::{membership::Membership, replicas::Replicas},
     rpc::{self, Call, Request},
     runtime::spawn_blocking,
 };
@@ -103,7 +103,6 @@ component! {
         membership: Arc<Membership>,
         replicas: Arc<Replicas>,
         checker: Arc<IntegrityChecker>,
-        shard_time: Arc<ShardTimeEstimator>,
         router: Arc<ShardRouter>,
         large_content: Arc<LargeContent>,
     }
@@ -354,9 +353,8 @@ impl Salvager {
         report: &mut SalvageReport,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.membership.topology().ok_or(RelayError::Unavailable)?;
-        let shard = topology.shard_of(message.mailbox.slot());
-        let now_ms = self.shard_time.shard_time_ms(shard);
+        let request = replay::GetShardTime { mailbox: message.mailbox, sent_ms: message.sent_ms };
+        let (now_ms, sent_date_ms) = self.router.call(&request, deadline).await?;
         let ttl_ms = message.expires_ms.saturating_sub(now_ms);
         if ttl_ms == 0 {
             report.expired += 1;
@@ -366,17 +364,13 @@ impl Salvager {
             report.already_present += 1;
             return Ok(());
         }
-        let replica = self.replicas.shards.get(shard);
-        let to_date = |ms: u64| replica.as_ref().map_or(ms, |it| it.calendar().to_date_ms(ms));
         let mailbox = self.router.mailbox(&message.sender)?;
         let sender = self.router.call(&GetDevice { mailbox }, deadline).await?;
-        let mut is_wanted = match (sender, message.sent_ms) {
+        let mut is_wanted = match (sender, sent_date_ms) {
             (Some(sender), _) if sender.is_banned => Some(false),
             (None, Some(_)) => None,
             // The two times come from different shards, whose clocks may differ slightly.
-            (Some(sender), Some(sent_ms))
-                if sender.registered_ms > to_date(sent_ms) + JUMP_THRESHOLD_MS =>
-            {
+            (Some(sender), Some(sent_ms)) if sender.registered_ms > sent_ms + JUMP_THRESHOLD_MS => {
                 let saved_key =
                     devices.range((mailbox, [u8::MIN; 32])..=(mailbox, [u8::MAX; 32])).next();
                 saved_key.and(sender.proven_key).map(|key| devices.contains(&(mailbox, key)))
