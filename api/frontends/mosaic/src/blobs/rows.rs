@@ -27,11 +27,14 @@ use crate::{
 /// The entity kind that stores one blob and its owners.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
 /// Placeholder key that is stored as a blob's owner if the uploader is not authenticated, or if the
-/// blob already has `MAX_OWNERS` owners. No client has this key.
+/// blob already has too many owners. No client has this key.
 pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
 /// Maximum number of users that are stored as owners (uploaders) of one blob. Further uploaders
 /// share the placeholder `ANONYMOUS_OWNER`.
 pub(super) const MAX_OWNERS: usize = 16;
+/// The same limit for a user that an operator has added, whose own row protects the blob from
+/// prunes. Strangers cannot reach this limit, and one transaction can still remove all owners.
+pub(super) const MAX_OWNERS_WITH_ADDED: usize = 256;
 /// Key of the row that stores when an anonymous upload of the blob expires. At that time,
 /// [`ANONYMOUS_OWNER`] is removed from the blob's owners. If the row is missing, that owner is
 /// permanent.
@@ -86,20 +89,21 @@ pub(super) enum AddOutcome {
     Existed,
     /// The upload stored no data because the blob existed, but the blob has been deleted since.
     Deleted,
-    /// The blob is private and has [`MAX_OWNERS`] owners. The placeholder would give no access.
+    /// The blob is private and has too many owners. The placeholder would give no access.
     Full,
 }
 
-/// Records an uploader as an owner of a blob.
+/// Records an uploader as an owner of a blob, under its own key if there are fewer than
+/// `max_owners`.
 pub(super) fn add_owner(
     txn: &mut Transaction<'_>,
-    owner: PublicKey,
+    (owner, max_owners): (PublicKey, usize),
     retention: Option<Duration>,
     uploaded: Option<&UploadedBlob>,
     is_public: bool,
 ) -> Result<AddOutcome, TxnError> {
     let owners = load_owners(txn)?;
-    let has_own_row = owners.len() < MAX_OWNERS || owners.contains(&owner);
+    let has_own_row = owners.len() < max_owners || owners.contains(&owner);
     if !has_own_row && !is_public {
         return Ok(AddOutcome::Full);
     }
@@ -202,8 +206,10 @@ mod tests {
             let blob = Blob { id: [0; 16], key: [0; 32], bytes: 1_000 };
             let blob =
                 UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), child_shard: None };
-            let (_, change) =
-                self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob), true)).unwrap();
+            let (_, change) = self
+                .0
+                .transact(|txn| add_owner(txn, (owner, MAX_OWNERS), retention, Some(&blob), true))
+                .unwrap();
             assert!(change.timers.iter().all(|timer| timer.name == LEASE_KEY));
             self.record_ledger_delta(&change);
         }
@@ -262,7 +268,8 @@ mod tests {
         (1..=16).for_each(|seed| blob.upload(PublicKey([seed; 32]), None));
         for (seed, expected) in [(17, AddOutcome::Full), (16, AddOutcome::Existed)] {
             let owner = PublicKey([seed; 32]);
-            let added = blob.0.transact(|txn| add_owner(txn, owner, None, None, false));
+            let added =
+                blob.0.transact(|txn| add_owner(txn, (owner, MAX_OWNERS), None, None, false));
             assert_eq!(added.unwrap().0, expected);
         }
         assert_eq!(blob.0.transact(load_owners).unwrap().0.len(), MAX_OWNERS);

@@ -15,7 +15,10 @@ use tokio::task::JoinSet;
 
 use crate::{
     anonymous_lease::blob_cost,
-    blobs::rows::{ANONYMOUS_OWNER, AddOutcome, MAX_OWNERS, add_owner, blob_entity, load_owners},
+    blobs::rows::{
+        ANONYMOUS_OWNER, AddOutcome, MAX_OWNERS, MAX_OWNERS_WITH_ADDED, add_owner, blob_entity,
+        load_owners,
+    },
     cluster::Cluster,
     config::has_public_blobs,
     connected_client::Client,
@@ -35,6 +38,8 @@ pub(crate) struct BlobUpload {
     hash: [u8; 32],
     entity: EntityId,
     owner: PublicKey,
+    /// The number of owners below which the uploader is stored under its own key.
+    max_owners: usize,
     /// Time for which the blob is kept, if it is uploaded without authentication. `None` if the
     /// upload does not expire.
     retention: Option<Duration>,
@@ -110,7 +115,11 @@ pub(crate) async fn start_blob_upload(
     // Reject the upload if blobs are private and this blob already has the maximum number of
     // owners. The server could not record the uploader as another owner. The users that the
     // uploader shares the blob with would then be unable to download it.
-    if current_owners.len() >= MAX_OWNERS && !has_public_blobs(&cluster.settings()) {
+    let max_owners = match writes.users.is_any_added(&[owner]).await? {
+        true => MAX_OWNERS_WITH_ADDED,
+        false => MAX_OWNERS,
+    };
+    if current_owners.len() >= max_owners && !has_public_blobs(&cluster.settings()) {
         return Err(ResultCode::UNAUTHORIZED);
     }
     if let Some(webhook) = &writes.webhook {
@@ -120,7 +129,18 @@ pub(crate) async fn start_blob_upload(
     let start = || records.start_upload(&entity, bytes as u64);
     let upload = current_owners.is_empty().then(start).transpose()?;
     let (writes, hasher, chunks, bytes) = (JoinSet::new(), blake3::Hasher::new(), 0, 0);
-    Ok(BlobUpload { hash, entity, owner, retention, writes, upload, hasher, chunks, bytes })
+    Ok(BlobUpload {
+        hash,
+        entity,
+        owner,
+        max_owners,
+        retention,
+        writes,
+        upload,
+        hasher,
+        chunks,
+        bytes,
+    })
 }
 
 /// Checks that the disk and the quotas have space for a blob of this owner.
@@ -173,7 +193,8 @@ pub(crate) async fn finish_blob_upload(
 ) -> Result<ResultCode, MosaicError> {
     let Stores { cluster, blocklist, records, .. } = &*writes.stores;
     incoming.wait_for_writes(0).await?;
-    let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
+    let BlobUpload { hash, entity, owner, max_owners, retention, upload, hasher, bytes, .. } =
+        incoming;
     let to_outcome = |added| match added {
         AddOutcome::Created => ResultCode::ACCEPTED,
         AddOutcome::Existed => ResultCode::DUPLICATE,
@@ -198,15 +219,16 @@ pub(crate) async fn finish_blob_upload(
         (_, Err(outcome)) => outcome,
         (Some(mut pending), Ok(())) => {
             let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
-                add_owner(txn, owner, retention, Some(blob), is_public)
+                add_owner(txn, (owner, max_owners), retention, Some(blob), is_public)
             };
             let added = records.commit_upload(&mut pending, None, add_owner).await?;
             pending.may_be_attached = added == AddOutcome::Created;
             to_outcome(added)
         }
         (None, Ok(())) => {
-            let add_owner =
-                |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None, is_public);
+            let add_owner = |txn: &mut Transaction<'_>| {
+                add_owner(txn, (owner, max_owners), retention, None, is_public)
+            };
             to_outcome(cluster.transact(&entity, add_owner).await?)
         }
     };
