@@ -104,6 +104,8 @@ pub(super) fn record_chunk(
     &IncomingChunk { index, total_chunks, sent_at, .. }: &IncomingChunk,
 ) -> Result<(), TxnError> {
     attempts.last_request = attempts.last_request.max(sent_at);
+    let started_seconds = attempts.started_seconds.unwrap_or(u64::MAX);
+    attempts.started_seconds = Some(started_seconds.min(sent_at.client_seconds));
     // Clients number chunks from 0 or from 1. If a guess is wrong, a later chunk overwrites it.
     if index == 0 || index == 1 && !has_chunk(txn, 0)? {
         attempts.first_chunk_seconds = sent_at.client_seconds;

@@ -544,17 +544,23 @@ pub(super) struct Cancellation<'a> {
     pub(super) dedup_window: Duration,
     /// Time for which no message may add the recipient. Zero if no recent message exists.
     pub(super) block: Duration,
+    /// Whether the message with the request's id is cancelled.
+    pub(super) has_cancelled_message: bool,
 }
 
-/// Returns `true` if a cancellation was sent before the upload began or named `recipient`. Such a
-/// request was delayed, and concerns an earlier upload with the same id.
-pub(super) fn is_cancellation_outdated(
-    txn: &mut Transaction<'_>,
-    file: &FileRow,
-    (recipient, sent_at): (&DeviceId, RequestTime),
-) -> Result<bool, TxnError> {
-    let added_seconds = find_recipient(txn, recipient)?.map_or(0, |row| row.added_seconds);
-    Ok(sent_at.client_seconds < added_seconds.max(file.attempts.first_chunk_seconds))
+impl Cancellation<'_> {
+    /// Returns `true` if the request was sent before the upload began or named its recipient. It
+    /// then concerns an earlier upload, unless it has already cancelled a message.
+    pub(super) fn is_outdated(
+        &self,
+        txn: &mut Transaction<'_>,
+        file: &FileRow,
+    ) -> Result<bool, TxnError> {
+        let added_seconds = find_recipient(txn, self.recipient)?.map(|row| row.added_seconds);
+        let is_earlier =
+            Some(self.sent_at.client_seconds) < added_seconds.max(file.attempts.started_seconds);
+        Ok(is_earlier && !self.has_cancelled_message)
+    }
 }
 
 /// Cancels the file for one recipient, or entirely if it has no recipients yet. Returns `true` if
@@ -565,11 +571,12 @@ pub(super) fn is_cancellation_outdated(
 /// deletes such a file by naming itself.
 pub(super) fn cancel_for_recipient(
     txn: &mut Transaction<'_>,
-    &Cancellation { sender, recipient, sent_at, dedup_window, block }: &Cancellation<'_>,
+    cancellation: &Cancellation<'_>,
 ) -> Result<bool, TxnError> {
+    let &Cancellation { sender, recipient, sent_at, dedup_window, block, .. } = cancellation;
     let file = live_file(txn)?.filter(|file| file.sender == *sender);
     let Some(mut file) = file else { return Ok(false) };
-    if is_cancellation_outdated(txn, &file, (recipient, sent_at))? {
+    if cancellation.is_outdated(txn, &file)? {
         return Ok(false);
     }
     let (own, others): (Vec<_>, Vec<_>) =
@@ -588,7 +595,8 @@ pub(super) fn cancel_for_recipient(
         return Ok(is_recipient);
     }
     if file.is_complete() && !file.has_named_recipient && recipient != sender {
-        (file.attempts.is_cancelled, file.attempts.last_request) = (true, sent_at);
+        file.attempts.is_cancelled = true;
+        file.attempts.last_request = file.attempts.last_request.max(sent_at);
         mark_unaddressed(txn, file)?;
     } else {
         end_attempt(txn, &mut file, sent_at)?;
@@ -944,8 +952,14 @@ mod tests {
         for (name, seconds) in [("carol", 2), ("dave", 4)] {
             let (sender, recipient) = (&device("alice"), &device(name));
             let (sent_at, dedup_window) = (chunk(name, seconds).sent_at, Duration::ZERO);
-            let cancellation =
-                Cancellation { sender, recipient, sent_at, dedup_window, block: Duration::ZERO };
+            let cancellation = Cancellation {
+                sender,
+                recipient,
+                sent_at,
+                dedup_window,
+                block: Duration::ZERO,
+                has_cancelled_message: false,
+            };
             assert!(file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap().0);
         }
         let dave = Some((&device("dave"), RegistrationId(0)));
@@ -1118,11 +1132,20 @@ mod tests {
     #[test]
     fn cancellation_that_overtakes_the_match_concerns_only_its_recipient() {
         let mut file = TestEntity::new(entity());
-        upload(&mut file, &incoming_chunk(0, 1, None)).unwrap();
+        // The chunk is newer than the cancellation, which applies because it cancelled the message.
+        let mut chunk = incoming_chunk(0, 1, None);
+        chunk.sent_at.client_seconds = 1;
+        upload(&mut file, &chunk).unwrap();
         let (sender, recipient) = (&device("alice"), &device("bob"));
         let (sent_at, dedup_window) = Default::default();
-        let cancellation =
-            Cancellation { sender, recipient, sent_at, dedup_window, block: MIN_TOMBSTONE_TTL };
+        let cancellation = Cancellation {
+            sender,
+            recipient,
+            sent_at,
+            dedup_window,
+            block: MIN_TOMBSTONE_TTL,
+            has_cancelled_message: true,
+        };
         let (_, change) = file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap();
         assert_eq!((chunk_delta(&change), expiry_days(&change)), (0, Some(1)));
         let matched = ["bob", "carol"].map(|name| (device(name), Duration::MAX));
@@ -1172,7 +1195,7 @@ mod tests {
         let cancel = |file: &mut _, name| try_cancel(file, &device("alice"), &device(name)).0;
         assert_eq!(["carol", "bob"].map(|name| cancel(&mut file, name)), [false, true]);
 
-        let (mut file, mut chunk) = (TestEntity::new(entity()), incoming_chunk(0, 1, None));
+        let (mut file, mut chunk) = (TestEntity::new(entity()), incoming_chunk(2, 3, None));
         chunk.sent_at.client_seconds = 1;
         upload(&mut file, &chunk).unwrap();
         assert!(!cancel(&mut file, "alice"));
@@ -1215,8 +1238,14 @@ mod tests {
         recipient: &DeviceId,
     ) -> (bool, ChangeSet) {
         let (sent_at, dedup_window) = (RequestTime::default(), Duration::from_millis(2 * DAY_MS));
-        let cancellation =
-            Cancellation { sender, recipient, sent_at, dedup_window, block: Duration::ZERO };
+        let cancellation = Cancellation {
+            sender,
+            recipient,
+            sent_at,
+            dedup_window,
+            block: Duration::ZERO,
+            has_cancelled_message: false,
+        };
         file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap()
     }
 

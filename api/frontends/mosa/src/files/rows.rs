@@ -84,6 +84,8 @@ pub(super) struct Attempts {
     /// Whether the sender has cancelled the complete file. Any chunk then starts a new attempt,
     /// unless a message has added a recipient.
     pub(super) is_cancelled: bool,
+    /// The earliest client's time, in Unix seconds, of any stored chunk.
+    pub(super) started_seconds: Option<u64>,
     /// The client's time, in Unix seconds, at which it sent the stored first chunk.
     pub(super) first_chunk_seconds: u64,
     /// The client's time, in Unix seconds, at which it sent the stored last chunk.

@@ -11,7 +11,7 @@ use heliograph_server::Problem;
 use http::HeaderMap;
 
 use super::{
-    lifecycle::{Cancellation, announcement_id, cancel_for_recipient, is_cancellation_outdated},
+    lifecycle::{Cancellation, announcement_id, cancel_for_recipient},
     rows::{self, FileRow, RequestTime},
     unaddressed::{MAX_MATCH_DELAY, cancel_message, uploads_entity},
     upload::single_upload_file_id,
@@ -33,19 +33,17 @@ fn candidate_files(gateway: &Gateway, sender: &Principal, message: &MessageRef) 
 }
 
 /// Returns the id of the message that announces a file, if the file exists and has this sender.
-/// If `cancelled_at` is given, the file must also be older than that request.
+/// The file must also be one that `cancellation` concerns, if that is given.
 async fn find_announcement(
     gateway: &Gateway,
     file: &EntityId,
     MessageRef { sender, recipient, .. }: &MessageRef,
-    cancelled_at: Option<RequestTime>,
+    cancellation: Option<&Cancellation<'_>>,
 ) -> Result<Option<MessageId>, Problem> {
     let read = |txn: &mut Transaction<'_>| {
         let row = txn.get::<FileRow>("")?.filter(|row| row.sender == *sender);
-        match (row, cancelled_at) {
-            (Some(row), Some(at)) if is_cancellation_outdated(txn, &row, (recipient, at))? => {
-                Ok(None)
-            }
+        match (row, cancellation) {
+            (Some(row), Some(request)) if request.is_outdated(txn, &row)? => Ok(None),
             (row, _) => row.map(|row| announcement_id(txn, &row, recipient)).transpose(),
         }
     };
@@ -93,14 +91,17 @@ pub(crate) async fn cancel_file(
         let op = |txn: &mut Transaction<'_>| cancel_message(txn, (file, recipient), block);
         gateway.transact(&uploads_entity(sender), gateway.deadline(), op).await
     };
-    if message_status == Some(MessageStatus::Cancelled) {
+    let has_cancelled_message = message_status == Some(MessageStatus::Cancelled);
+    if has_cancelled_message {
         let file = chunked_file_id(&gateway.entities, caller, message_id);
         forget_message(&hex::encode(file.ok_or(codes::UNAVAILABLE)?)).await?;
     }
-    let cancellation = Cancellation { sender, recipient, sent_at, dedup_window, block };
+    let cancellation =
+        Cancellation { sender, recipient, sent_at, dedup_window, block, has_cancelled_message };
     let mut result = None;
     for file in candidate_files(gateway, caller, message) {
-        let Some(message_id) = find_announcement(gateway, &file, message, Some(sent_at)).await?
+        let Some(message_id) =
+            find_announcement(gateway, &file, message, Some(&cancellation)).await?
         else {
             continue;
         };
