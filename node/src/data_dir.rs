@@ -28,7 +28,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 /// The directory of `fsck` at the top of a volume. Only root can read it, so a node ignores it.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The directories of the stores. Each one may be a mount point.
-const STORES: [&str; 4] = ["log", "state", "snapshots", "blobs"];
+pub(crate) const STORES: [&str; 4] = ["log", "state", "snapshots", "blobs"];
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
 /// A directory that exists from the start of a restore until the restore succeeds. It is inside the

@@ -429,6 +429,7 @@ fn invalid_optional_sections_are_rejected_with_fix() {
     let cases = [
         ("max-memory = \"1KiB\"\n", "GiB, from 32MiB to 1024GiB"),
         ("[storage]\nkey-rotation-interval = \"0s\"\n", "`storage.key-rotation-interval` must"),
+        ("[storage]\nkey-dir = \"data/state/keys\"\n", "is inside the store `state/`"),
         ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be a duration, from 1s to 10m"),
         ("max-connections = 0\n", "`client.max-connections` must be at least 1"),
         ("[acme]\nnames = [\"a.org\"]\n", "and `client.certificate-file` are both set"),

@@ -13,7 +13,10 @@ use super::{
     ClientTls, Config,
     schema::{KEYS, Key},
 };
-use crate::{cluster_id, data_dir::DataDir};
+use crate::{
+    cluster_id,
+    data_dir::{DataDir, STORES},
+};
 
 /// An error for an invalid configuration value. Each error message names the configuration key,
 /// and says how to correct its value.
@@ -22,6 +25,12 @@ pub(super) enum ValidationError {
     /// A single value is malformed or out of range.
     #[error(transparent)]
     Value(SettingError),
+    /// The keys would be moved or erased together with a store.
+    #[error("`storage.key-dir` is inside the store `{store}/`; choose a directory outside it")]
+    KeysInStore {
+        /// The name of the store's directory.
+        store: &'static str,
+    },
     /// Two entries of `cluster.members` have the same node id.
     #[error("`cluster.members` lists node {id} twice; node ids must be unique")]
     DuplicateMember {
@@ -131,6 +140,11 @@ pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_cluster(config)?;
     validate_certificates(config)?;
     validate_client(config)?;
+    let key_dir = config.storage.key_dir.clone().unwrap_or_default();
+    let has_keys = |store: &&str| key_dir.starts_with(config.node.data_dir.join(store));
+    if let Some(store) = STORES.into_iter().find(has_keys) {
+        return Err(ValidationError::KeysInStore { store });
+    }
     ClusterSettings::default()
         .validate_changes(&config.settings)
         .map_err(ValidationError::Value)?;
