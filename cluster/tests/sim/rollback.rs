@@ -229,9 +229,14 @@ fn sim_salvage_respects_later_deletions_and_bans() {
 
         // The second device signs, but the sender has been banned.
         clients::register(relay.as_ref(), 1).await;
-        relay.ban_all(&[clients::device(MAILBOXES - 1)], deadline()).await.unwrap();
+        let sender = clients::device(MAILBOXES - 1);
+        relay.ban_all(std::slice::from_ref(&sender), deadline()).await.unwrap();
         let report = world.salvage(0, Replay).await.unwrap();
         assert_eq!((report.salvaged, report.rejected), (0, 0), "{report:?}");
+
+        // The operator repeats an unban that the cluster has lost.
+        relay.unban(&sender, deadline()).await.unwrap();
+        assert_eq!(world.salvage(0, Replay).await.unwrap().salvaged, 5);
     });
 }
 

@@ -320,7 +320,7 @@ impl Salvager {
         deadline: Instant,
     ) -> Result<(), BoxError> {
         let log = self.replicas.stores.log.as_ref();
-        let rejected_before = report.rejected;
+        let omitted_before = report.rejected + report.skipped;
         // A device's row precedes its messages, but may be on a page that was recovered earlier.
         let mut device = None;
         for page in 1..=copy.pages {
@@ -334,8 +334,9 @@ impl Salvager {
                 }
             }
             // Mark this page as recovered only if the cluster has accepted all messages so far. The
-            // next salvage command then retries from the first page that has a rejected message.
-            if is_pending && report.rejected == rejected_before {
+            // next salvage then retries the others. That includes skipped messages, because the
+            // cluster may have lost an unban or a registration too.
+            if is_pending && report.rejected + report.skipped == omitted_before {
                 copy.salvaged_pages = page;
                 write_record(log, id, &copy).await?;
             }

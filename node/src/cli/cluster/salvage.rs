@@ -38,8 +38,8 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
                  expired, {skipped} from banned senders or for former owners of an id, {rejected} \
                  rejected).\nOnly messages in mailboxes are salvaged, not \
                  group messages, files or other data. `heliograph backup` with `--diverged-node \
-                 {node}` saves all of it. Repeat any key revocation, ban or setting change from \
-                 the affected period, and ask users to do the same.",
+                 {node}` saves all of it. Repeat any key revocation, ban, unban or setting change \
+                 from the affected period, and ask users to do the same. Then salvage again.",
                 plural(salvaged, "message")
             );
             if rejected == 0 {
