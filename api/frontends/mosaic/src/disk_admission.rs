@@ -15,10 +15,8 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    QuotaCheck,
     admin::{AlarmKind, Alarms},
     entities::Transaction,
-    model::DeviceId,
     storage,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ResultCode};
@@ -90,7 +88,7 @@ impl StorageAdmission {
         record: &Record,
     ) -> Result<Option<Duration>, ResultCode> {
         let (author, kind, bytes) = (record.author(), record.kind(), record.bytes().len());
-        self.check_relay_space(&author.to_string(), bytes).await?;
+        self.check_relay_space(bytes)?;
         if kind.is_ephemeral() {
             return Ok(None);
         }
@@ -120,21 +118,8 @@ impl StorageAdmission {
 
     /// Checks the storage limits that the relay applies to the data of all protocols, not only
     /// Mosaic.
-    pub(crate) async fn check_relay_space(
-        &self,
-        sender: &str,
-        bytes: usize,
-    ) -> Result<(), ResultCode> {
-        let check = QuotaCheck {
-            sender: DeviceId::new(sender).expect("an alphanumeric string is a valid device id"),
-            // Do not apply the relay's quota for newly registered devices, because Mosaic has its
-            // own limits for unknown users.
-            is_new_device: false,
-            recipient: None,
-            bytes: bytes as u64,
-        };
-        let allowed = self.cluster.relay.check_quota(check, self.cluster.deadline()).await;
-        allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
+    pub(crate) fn check_relay_space(&self, bytes: usize) -> Result<(), ResultCode> {
+        self.cluster.relay.has_space(bytes as u64).then_some(()).ok_or(ResultCode::TEMPORARY_ERROR)
     }
 
     /// Returns `true` if the disk has room for data of this class, that is, if disk usage is below

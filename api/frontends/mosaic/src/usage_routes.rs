@@ -29,6 +29,7 @@ use crate::{
     admin_api::{AdminProblems, CURSOR_DETAIL, TAG, parse_kind, parse_param},
     blobs::rows::{
         ANONYMOUS_OWNER, BLOB, blob_entity, blob_hash, load_owners, owner_origin, remove_owners,
+        stands_for_users,
     },
     dht::DHT_PUBLICATIONS,
     error::MosaicError,
@@ -142,7 +143,9 @@ impl Selector {
         if self.origin == OriginFilter::default() {
             return Ok(false);
         }
-        let origin = match txn.entity().kind {
+        let kind = txn.entity().kind;
+        let origin = match kind {
+            BLOB if stands_for_users(txn, owner)? => return Ok(true),
             BLOB => owner_origin(txn, owner)?,
             _ => counters::origin(txn)?,
         };

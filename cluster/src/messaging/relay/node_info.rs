@@ -19,6 +19,10 @@ impl NodeInfo for ClusterRelay {
         self.leader.quotas.disk_used_percent()
     }
 
+    fn has_space(&self, bytes: u64) -> bool {
+        self.leader.quotas.has_space(bytes)
+    }
+
     fn reserve_upload(
         &self,
         owner: StorageOwner,

@@ -1008,6 +1008,10 @@ impl NodeInfo for InMemoryRelay {
         self.state.lock().disk_used_percent
     }
 
+    fn has_space(&self, _: u64) -> bool {
+        self.disk_used_percent() < 100
+    }
+
     fn reserve_upload(&self, _: StorageOwner, _: u64) -> Result<UploadReservation, RelayError> {
         let is_quota_error = |error: &mut RelayError| *error == RelayError::NetworkQuotaExceeded;
         self.state

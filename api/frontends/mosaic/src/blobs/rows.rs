@@ -76,6 +76,14 @@ pub(crate) fn owner_origin(
     txn.get(owner_keys(txn, owner).0)
 }
 
+/// Returns `true` if `owner` is the placeholder for users beyond the limit. Their origins are unknown.
+pub(crate) fn stands_for_users(
+    txn: &mut Transaction<'_>,
+    owner: &PublicKey,
+) -> Result<bool, TxnError> {
+    Ok(*owner == ANONYMOUS_OWNER && txn.get::<Lease>(LEASE_KEY)?.is_none())
+}
+
 /// Returns the two keys that record a user as an owner of the blob. The first is a row key in the
 /// blob's entity. The second is a key in the shard's index, which lists blobs by owner.
 fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {

@@ -105,7 +105,7 @@ pub(crate) async fn start_blob_upload(
     let current_owners = cluster.read(&entity, load_owners).await?;
     let retention = (owner == ANONYMOUS_OWNER).then(|| writes.storage.anonymous_retention());
     if !current_owners.contains(&owner) {
-        check_space(writes, &entity, &owner, bytes).await?;
+        check_space(writes, &owner, bytes).await?;
     } else if retention.is_none() {
         // The uploader already owns this blob permanently, so report a duplicate. This branch
         // excludes repeated anonymous uploads. They must continue, so that the server can
@@ -146,12 +146,11 @@ pub(crate) async fn start_blob_upload(
 /// Checks that the disk and the quotas have space for a blob of this owner.
 async fn check_space(
     writes: &WriteServices,
-    entity: &EntityId,
     owner: &PublicKey,
     bytes: usize,
 ) -> Result<(), ResultCode> {
     let (storage, user) = (&writes.storage, (*owner != ANONYMOUS_OWNER).then_some(owner));
-    storage.check_relay_space(entity.key.as_str(), bytes).await?;
+    storage.check_relay_space(bytes)?;
     if !storage.has_disk_share(DataClass::Bulk, user).await? {
         return Err(ResultCode::TEMPORARY_ERROR);
     }

@@ -335,14 +335,15 @@ fn prune_loopback(node: &TestNode, seconds: u64) -> String {
 }
 
 #[tokio::test]
-async fn throwaway_uploaders_cannot_expose_the_blob_of_an_added_user_to_a_prune() {
+async fn throwaway_uploaders_cannot_expose_the_blob_of_another_user_to_a_prune() {
     let node = TestNode::start().await;
     let added = user_key(99).public_key();
     node.admin_request(&format!("PUT users/{added}"), "").await;
-    for user in (1..=16).chain([99]) {
+    for user in (1..=16).chain([98, 99]) {
         assert!([OK, ResultCode::DUPLICATE].contains(&upload(&node, Some(user), 1, 100).await));
     }
-    assert_eq!(count(&node, "POST prune?kind=blob").await, 16);
+    assert_eq!(count(&node, "POST prune?kind=blob&first_seen_within=3600").await, 16);
+    assert_eq!(count(&node, "POST prune?key=anonymous").await, 1);
     assert_eq!(count(&node, &format!("GET usage?key={added}")).await, 1);
 }
 
