@@ -549,17 +549,22 @@ pub(super) struct Cancellation<'a> {
 }
 
 impl Cancellation<'_> {
-    /// Returns `true` if the request was sent before the upload began or named its recipient. It
-    /// then concerns an earlier upload, unless it has already cancelled a message.
+    /// Returns `true` if the request was delayed, and concerns only an earlier upload.
+    ///
+    /// A delayed request never undoes a later chunk. It only takes back what a cancelled message
+    /// would grant.
     pub(super) fn is_outdated(
         &self,
         txn: &mut Transaction<'_>,
         file: &FileRow,
     ) -> Result<bool, TxnError> {
-        let added_seconds = find_recipient(txn, self.recipient)?.map(|row| row.added_seconds);
-        let is_earlier =
-            Some(self.sent_at.client_seconds) < added_seconds.max(file.attempts.started_seconds);
-        Ok(is_earlier && !self.has_cancelled_message)
+        let added_seconds = find_recipient(txn, self.recipient)?.map_or(0, |row| row.added_seconds);
+        Ok(self.sent_at.client_seconds < added_seconds
+            || self.predates(file) && !self.has_cancelled_message)
+    }
+
+    fn predates(&self, file: &FileRow) -> bool {
+        Some(self.sent_at.client_seconds) < file.attempts.started_seconds
     }
 }
 
@@ -594,7 +599,9 @@ pub(super) fn cancel_for_recipient(
     if file.is_shared || !starts_over && others.iter().any(|row| row.cancelled_at.is_none()) {
         return Ok(is_recipient);
     }
-    if file.is_complete() && !file.has_named_recipient && recipient != sender {
+    if cancellation.predates(&file) {
+        mark_unaddressed(txn, file)?;
+    } else if file.is_complete() && !file.has_named_recipient && recipient != sender {
         file.attempts.is_cancelled = true;
         file.attempts.last_request = file.attempts.last_request.max(sent_at);
         mark_unaddressed(txn, file)?;
@@ -1194,6 +1201,26 @@ mod tests {
         }
         let cancel = |file: &mut _, name| try_cancel(file, &device("alice"), &device(name)).0;
         assert_eq!(["carol", "bob"].map(|name| cancel(&mut file, name)), [false, true]);
+
+        // The request repeats the cancellation of a message with the same id.
+        for name in [Some("bob"), None] {
+            let (mut file, mut chunk) = (TestEntity::new(entity()), incoming_chunk(0, 2, name));
+            chunk.sent_at.client_seconds = 1;
+            upload(&mut file, &chunk).unwrap();
+            let (sender, recipient) = (&device("alice"), &device("bob"));
+            let (sent_at, dedup_window, block) = Default::default();
+            let request = Cancellation {
+                sender,
+                recipient,
+                sent_at,
+                dedup_window,
+                block,
+                has_cancelled_message: true,
+            };
+            file.transact(|txn| cancel_for_recipient(txn, &request)).unwrap();
+            assert!(upload(&mut file, &incoming_chunk(1, 2, None)).unwrap().0.is_complete);
+            assert_eq!(notify_recipients(&mut file).len(), name.iter().len());
+        }
 
         let (mut file, mut chunk) = (TestEntity::new(entity()), incoming_chunk(2, 3, None));
         chunk.sent_at.client_seconds = 1;
