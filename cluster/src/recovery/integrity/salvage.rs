@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use heliograph_cluster_api::{
     RegistrationId, RelayError,
     admin::{
@@ -17,14 +18,14 @@ use heliograph_cluster_api::{
 };
 use heliograph_storage::{BlobId, BlobKey, GroupId};
 use heliograph_transport::{Lane, NodeId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
 use super::{
     checker::{IntegrityChecker, write_record},
     forgotten::has_checked_all_replicas,
     monitor::update_alarms,
-    quarantine::{self, BoxError, CopyHeader},
+    quarantine::{self, BoxError, CopyHeader, Page},
 };
 use crate::{
     machine::{
@@ -53,7 +54,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const STILL_COPYING: &str = "a diverged replica is still being copied. Retry in a moment";
 
-/// The mailbox and the public key of each device in a node's saved copies.
+/// The mailbox and the public key of each device in the saved copies.
 type SavedDevices = BTreeSet<(MailboxKey, [u8; 32])>;
 
 /// Makes a node recover the messages in its saved copies of diverged replicas, or delete the
@@ -148,7 +149,7 @@ impl Salvager {
         }
         let copies = quarantine::list(self.replicas.stores.log.as_ref());
         let devices = match action {
-            SalvageAction::Replay => self.read_devices(&copies).await,
+            SalvageAction::Replay => self.read_devices(&copies, deadline).await,
             SalvageAction::Discard => {
                 self.check_discard(&copies, confirm_plan.as_deref()).await?;
                 SavedDevices::new()
@@ -266,19 +267,53 @@ impl Salvager {
         Ok(Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}: {count}"))).join(", "))
     }
 
-    /// Lists the devices in `copies`. Skips unreadable rows, because `replay` reports them.
-    async fn read_devices(&self, copies: &[(GroupId, CopyHeader)]) -> SavedDevices {
+    /// Lists the devices in `copies`, and in the copies of other nodes, which may hold a sender's
+    /// shard. Skips what it cannot read, because `replay` then reports the affected messages.
+    async fn read_devices(
+        &self,
+        copies: &[(GroupId, CopyHeader)],
+        deadline: Instant,
+    ) -> SavedDevices {
         let mut devices = SavedDevices::new();
+        let mut add = |rows: Option<Page>| {
+            for (key, value) in rows.unwrap_or_default() {
+                let device = queries::decode_stored_device(&key, &value).unwrap_or_default();
+                devices.extend(device.map(|(mailbox, row)| (mailbox, row.public_key)));
+            }
+        };
         for (id, copy) in copies {
             for page in 1..=copy.pages {
-                let rows = quarantine::read_page(&*self.replicas.stores.log, *id, page).await;
-                for (key, value) in rows.unwrap_or_default() {
-                    let device = queries::decode_stored_device(&key, &value).unwrap_or_default();
-                    devices.extend(device.map(|(mailbox, row)| (mailbox, row.public_key)));
+                add(quarantine::read_page(&*self.replicas.stores.log, *id, page).await.ok());
+            }
+        }
+        // Leave half of the time for the messages.
+        let deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let members = self.membership.topology().map(|it| it.members.clone()).unwrap_or_default();
+        let others = members.iter().map(|it| it.id).filter(|id| *id != self.membership.local_id());
+        let list_deadline = deadline.min(Instant::now() + COMPARISON_TIMEOUT);
+        let list = |node| async move {
+            let copies: Option<Vec<_>> =
+                self.read_remote(node, DivergedPart::List, list_deadline).await;
+            (node, copies.unwrap_or_default())
+        };
+        for (node, copies) in join_all(others.map(list)).await {
+            for (GroupId(copy), CopyHeader { pages, .. }) in copies {
+                for page in (1..=pages).take_while(|_| Instant::now() < deadline) {
+                    add(self.read_remote(node, DivergedPart::Page { copy, page }, deadline).await);
                 }
             }
         }
         devices
+    }
+
+    async fn read_remote<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        part: DivergedPart,
+        deadline: Instant,
+    ) -> Option<T> {
+        let bytes = self.call(node.0, Lane::Bulk, ReadDiverged(part), deadline).await.ok()?;
+        rmp_serde::from_slice(&bytes).ok()
     }
 
     /// Waits until the node has saved every copy that it needs to save. Returns `false` after a
