@@ -7,7 +7,10 @@ use bytes::Bytes;
 use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::{
     CloseReason, FetchOptions, NewMessage, Push, PushSink, RelayError, SUPPORTED_FEATURES,
-    admin::{AdminCommand, AdminError, AlarmKind, BlobChunkRef, ClusterHealth, PlanError},
+    admin::{
+        AdminCommand, AdminError, AlarmKind, BlobChunkRef, ClusterHealth, DesiredState,
+        DesiredStateError, PlanError,
+    },
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{Blob, CHUNK_BYTES, MAX_CONTENT_BYTES, Priority, UploadedBlob},
@@ -469,6 +472,28 @@ fn sim_shard_with_lost_blob_is_not_split() {
             assert_eq!(contents_lost(&cluster, &carol).await, [false]);
         });
     }
+}
+
+#[test]
+fn sim_last_replica_repairs_corrupt_blob_before_the_others_are_removed() {
+    simulate(82, |seed| async move {
+        let (cluster, bob) = start_with_pending_messages(seed).await;
+        cluster.corrupt_chunks(1);
+        let admin = cluster.node(1).admin();
+        let mut desired =
+            DesiredState { replicas: Some(1), nodes: Some([2].into()), ..Default::default() };
+        let Err(AdminError::DesiredState(DesiredStateError::SingleReplicaUnconfirmed {
+            plan, ..
+        })) = admin.apply(desired.clone(), false, deadline()).await
+        else {
+            panic!("a single replica should need a confirmation");
+        };
+        desired.confirm_single_replica = Some(plan);
+        admin.apply(desired, false, deadline()).await.unwrap();
+        let is_last = async || cluster.chunk_counts() == [0, 1, 0];
+        eventually("one copy remains", Duration::from_secs(300), is_last).await;
+        assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await[0].content.len(), 90_000);
+    });
 }
 
 /// The operator would discard a disk that may hold the files on an unmounted volume.

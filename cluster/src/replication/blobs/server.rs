@@ -61,6 +61,8 @@ pub(crate) struct HasAllBlobs {
     /// The Raft id of the replica.
     pub(crate) replica: u64,
     pub(crate) index: u64,
+    /// Whether the replica will be the only one, and must therefore verify the data of its blobs.
+    pub(crate) is_last_copy: bool,
 }
 
 impl Request for HasAllBlobs {
@@ -71,7 +73,13 @@ impl Request for HasAllBlobs {
     async fn handle(self, server: &BlobServer, _: Call) -> Option<bool> {
         let group = server.replicas.group(self.group);
         let group = group.filter(|group| *group.raft.node_id() == self.replica)?;
-        Some(server.repairer.complete_at(&group).await.is_some_and(|at| at >= self.index))
+        Some(
+            server
+                .repairer
+                .complete_at(&group, self.is_last_copy)
+                .await
+                .is_some_and(|at| at >= self.index),
+        )
     }
 }
 

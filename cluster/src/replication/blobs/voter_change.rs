@@ -84,8 +84,10 @@ impl BlobServer {
         index: u64,
         deadline: Instant,
     ) -> bool {
+        let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
+        let is_last_copy = voters.len() == 1 && *voters != current_voters;
         let calls = voters.iter().map(|replica| {
-            let request = HasAllBlobs { group: group.id, replica: *replica, index };
+            let request = HasAllBlobs { group: group.id, replica: *replica, index, is_last_copy };
             let to = (node_of(*replica), Lane::Bulk);
             timeout_at(deadline, rpc::call(&*self.membership.network, self, to, request, deadline))
         });
@@ -93,7 +95,6 @@ impl BlobServer {
         let complete =
             voters.iter().zip(responses).filter(|(_, response)| matches!(response, Ok(Ok(true))));
         let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
-        let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
         voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))
             && complete.len() > voters.len() / 2
     }
