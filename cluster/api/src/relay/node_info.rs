@@ -28,7 +28,7 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
     fn disk_used_percent(&self) -> u8;
 
-    /// Returns `true` if the cluster's disks have room for new data of `bytes`, whoever sends it.
+    /// Returns `true` if the cluster's disks have room for new data of `bytes`, from any sender.
     fn has_space(&self, bytes: u64) -> bool;
 
     /// Reserves room for a blob of `bytes` in the allowance of `owner`.

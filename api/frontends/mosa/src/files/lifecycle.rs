@@ -1229,7 +1229,7 @@ mod tests {
     }
 
     #[test]
-    fn upload_can_start_over_without_a_recipient_whoever_was_added_before() {
+    fn upload_can_start_over_without_a_recipient_despite_earlier_recipients() {
         let mut file = TestEntity::new(entity());
         upload(&mut file, &incoming_chunk(0, 2, Some("bob"))).unwrap();
         let new = incoming_chunk(0, 1, None);
