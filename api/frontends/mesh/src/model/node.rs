@@ -33,14 +33,23 @@ pub(crate) struct NodeRow {
     pub(crate) private_names: PrivateNames,
     /// Whether the relay learned of the radio from its text to a gateway in plaintext mode.
     pub(crate) is_introduced_by_text: bool,
-    /// Packet ids of the radio's recent STOP and START commands, oldest first. A command with one
-    /// of these ids is ignored, so an attacker cannot record a command and replay it.
-    pub(crate) command_packet_ids: Vec<u32>,
+    /// The radio's recent STOP and START commands.
+    pub(crate) recent_commands: RecentCommands,
     /// Times of web users' messages to this radio in the last hour, in milliseconds since the Unix
     /// epoch.
     pub(crate) recent_sends_ms: Vec<u64>,
 }
 impl_row!(NodeRow, Client);
+
+/// Packet ids of a radio's recent commands, oldest first. A command with one of these ids is
+/// ignored, so an attacker cannot record a command and replay it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecentCommands {
+    /// The commands that were encrypted with the pinned key.
+    pub(crate) authenticated: Vec<u32>,
+    /// The unencrypted commands. A gateway can forge them, so they must not affect the other list.
+    pub(crate) plaintext: Vec<u32>,
+}
 
 impl NodeRow {
     /// Returns `true` if the node is a radio that consents to being listed.

@@ -26,8 +26,6 @@ use crate::{
 /// Maximum number of web users that may reply to an unmessagable radio. A gateway serves at most 20
 /// users at a time.
 const MAX_CORRESPONDENTS: usize = 64;
-/// Number of commands per key whose packet ids are remembered, the same as for the pinned key.
-const MAX_REMEMBERED_COMMANDS: usize = 32;
 
 /// Calls [`record_heard`], and also records the key and the restrictions in a node info.
 pub(crate) fn record_packet(
@@ -138,7 +136,7 @@ pub(crate) fn apply_command(
     };
     record_proof(txn, key)?;
     let (node, keys) = (txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?);
-    let is_replay = node.command_packet_ids.contains(&packet_id)
+    let is_replay = node.recent_commands.authenticated.contains(&packet_id)
         || find_entry(txn, &keys, key)?.command_packet_ids.contains(&packet_id);
     let is_open = apply_encrypted_command(txn, key, packet_id, change)?;
     if !is_replay {
@@ -173,7 +171,7 @@ fn apply_command_for_key(
     let mut row = RadioKeysRow::load(txn)?;
     let Some(entry) = row.keys.iter_mut().find(|entry| entry.key == key) else { return Ok(true) };
     if let Some(change) = change.filter(|_| !entry.command_packet_ids.contains(&packet_id)) {
-        entry.command_packet_ids.truncate(MAX_REMEMBERED_COMMANDS - 1);
+        entry.command_packet_ids.truncate(opt_out::MAX_REMEMBERED_COMMANDS - 1);
         entry.command_packet_ids.insert(0, packet_id);
         match change {
             BlockChange::Unblock(ALL_WEB_USERS) => entry.blocked.clear(),

@@ -13,7 +13,7 @@ use crate::model::{
 
 /// Number of recent STOP and START commands whose packet ids are stored for each radio. The ids are
 /// used to detect a command that is replayed.
-const MAX_REMEMBERED_COMMANDS: usize = 32;
+pub(super) const MAX_REMEMBERED_COMMANDS: usize = 32;
 
 /// Applies a STOP or START command from a radio to that radio's blocklist. Ignores the command if a
 /// recent command had the same packet id. Returns `false` if the radio now blocks all web users.
@@ -27,11 +27,13 @@ pub(crate) fn apply_command(
     is_authenticated: bool,
 ) -> Result<bool, TxnError> {
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
-    if !node.command_packet_ids.contains(&packet_id) {
-        if node.command_packet_ids.len() == MAX_REMEMBERED_COMMANDS {
-            node.command_packet_ids.remove(0);
+    let recent = &mut node.recent_commands;
+    let ids = if is_authenticated { &mut recent.authenticated } else { &mut recent.plaintext };
+    if !ids.contains(&packet_id) {
+        if ids.len() == MAX_REMEMBERED_COMMANDS {
+            ids.remove(0);
         }
-        node.command_packet_ids.push(packet_id);
+        ids.push(packet_id);
         txn.put("", &node);
         apply_block_change(txn, change, is_authenticated)?;
     }

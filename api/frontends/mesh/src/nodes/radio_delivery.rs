@@ -256,7 +256,7 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
         acknowledged_text::forget(txn);
         super::reply_target::forget_authors(txn);
         let has_blocks = !BLOCKED_NODES.list(txn)?.is_empty();
-        let kept = NodeRow { command_packet_ids: node.command_packet_ids, ..NodeRow::default() };
+        let kept = NodeRow { recent_commands: node.recent_commands, ..NodeRow::default() };
         put_or_delete(txn, "", has_blocks.then_some(kept));
         directory::update(txn)?;
     }

@@ -207,8 +207,9 @@ impl ServiceNode {
     ) -> Result<(), ClusterError> {
         let (cluster, packet_id) = (&self.cluster, content.packet_id);
         let (radio, account) = (node_entity(from), account_entity(SERVICE_ACCOUNT));
+        // A forged command must not be taken for a retry of one that has the radio's key.
         let step_key = |step| {
-            let name = format!("{step} {from:08x} {packet_id:08x}");
+            let name = format!("{step} {from:08x} {packet_id:08x} {key:?}");
             cluster.entities.derive_idempotency_key(SERVICE_ACCOUNT, &name)
         };
         let apply = |txn: &mut Transaction<'_>| {

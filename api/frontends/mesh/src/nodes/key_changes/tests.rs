@@ -250,6 +250,19 @@ fn pinning_key_extends_its_stop_to_users_of_other_keys() {
 }
 
 #[test]
+fn forged_plaintext_commands_cannot_suppress_or_replay_encrypted_ones() {
+    let mut mesh = Mesh::new();
+    let mut apply = |key, packet_id, change| {
+        mesh.on_radio(|txn| apply_command(txn, key, packet_id, Some(change)))
+    };
+    assert!(apply(Some(OLD), 1, START));
+    assert!(apply(None, 2, START));
+    assert!(!apply(Some(OLD), 2, STOP), "the gateway used the packet id first");
+    assert!((3..100).all(|packet_id| !apply(None, packet_id, START)));
+    assert!(!apply(Some(OLD), 1, START), "the gateway replayed a recorded command");
+}
+
+#[test]
 fn start_with_unpinned_key_cannot_undo_earlier_stop() {
     let mut mesh = Mesh::new();
     mesh.command(OLD, STOP);
