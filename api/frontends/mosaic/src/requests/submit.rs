@@ -12,6 +12,7 @@ use crate::{
     disk_admission::select_account,
     metrics::SUBMISSIONS,
     records::{
+        inbox::is_private_message,
         rows::{Audience, timestamp_from_ms},
         store::{MAX_INLINE_BYTES, store_options},
         transactions::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
@@ -197,16 +198,18 @@ async fn admit_to_storage(
     record: &Record,
 ) -> Result<StoreOptions, ResultCode> {
     let Stores { blocklist, records, .. } = &*writes.stores;
+    // Anyone can name any author in a record. The webhook could hold that author responsible, and
+    // the response time would show whether a recipient has blocked that author.
+    if (writes.webhook.is_some() || is_private_message(record))
+        && !Box::pin(records.is_signer_authorized(record)).await?
+    {
+        return Err(ResultCode::UNAUTHORIZED);
+    }
     let audience = writes.users.choose_audience(&client.addr, record).await?;
     let audience = audience.ok_or(ResultCode::UNAUTHORIZED)?;
     let retention = writes.storage.admit_to_storage(client, record).await?;
     let inbox = inbox::admit(&writes.stores, record).await?;
     if let Some(webhook) = &writes.webhook {
-        // Anyone can name any author in a record. The webhook must not see such a record,
-        // because it could hold the named author responsible.
-        if !Box::pin(records.is_signer_authorized(record)).await? {
-            return Err(ResultCode::UNAUTHORIZED);
-        }
         Box::pin(webhook.admit_record(client.key.get(), record)).await?;
         // A moderator may have removed the record while the webhook was deciding.
         if blocklist.blocks_record(record) {
