@@ -14,9 +14,9 @@ use crate::{
     limits::{WORK_PER_READ, reserve_memory},
     records::{
         rows::{
-            AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
-            SubkeyRow, attestation_prefix, author_entity, revocation_key, subkey_key,
-            timestamp_from_ms,
+            AUTHOR, Audience, AuthorKey, PositionRow, RecipientKey, RecordContent, RecordPosition,
+            RecordRow, SCHEDULE_KEY, SubkeyRow, attestation_prefix, author_entity, revocation_key,
+            subkey_key, timestamp_from_ms,
         },
         store::StoredRecord,
     },
@@ -123,8 +123,8 @@ impl<'a> ReaderContext<'a> {
     /// Returns the master key of the user on whose behalf the client reads, or `None` if the client
     /// is not authenticated, or if its key claims to belong to several users.
     ///
-    /// A subkey represents a user if the user has authorized it and the subkey has signed a
-    /// statement that it belongs to that user. Any other key is treated as a user's master key.
+    /// A subkey represents a user if the user's current key schedule authorizes it, and contains
+    /// its signed statement that it belongs to that user. Any other key is treated as a master key.
     pub(crate) async fn resolve_user(&self) -> Result<Option<PublicKey>, MosaicError> {
         let Some(key) = self.key else { return Ok(None) };
         let resolve = || async {
@@ -139,7 +139,15 @@ impl<'a> ReaderContext<'a> {
                 {
                     return Ok(None);
                 }
-                let subkey = cluster.read(user, |txn| txn.get(subkey_key(key))).await?;
+                // Anyone can submit an older schedule, so its attestations must not count.
+                let attests = |PositionRow(current)| {
+                    schedules.iter().any(|(it, _)| RecordPosition::from_key(it) == Some(current))
+                };
+                let read = |txn: &mut Transaction<'_>| {
+                    let is_attested = txn.get(SCHEDULE_KEY)?.is_some_and(attests);
+                    Ok(txn.get(subkey_key(key))?.filter(|_| is_attested))
+                };
+                let subkey = cluster.read(user, read).await?;
                 let now = timestamp_from_ms(cluster.env.clock.wall_ms());
                 if subkey.is_some_and(|SubkeyRow(valid_until)| now.0 < valid_until) {
                     return Ok(Some(user.key.as_str().parse().unwrap_or(*key)));

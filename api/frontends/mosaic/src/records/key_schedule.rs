@@ -4,7 +4,9 @@
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mosaic_wire::{Record, Timestamp, subkeys};
 
-use super::rows::{PositionRow, RecordPosition, SubkeyRow, revocation_key, subkey_key};
+use super::rows::{
+    PositionRow, RecordPosition, SCHEDULE_KEY, SubkeyRow, revocation_key, subkey_key,
+};
 
 /// Maximum number of subkeys that one key schedule can authorize or revoke.
 pub(super) const MAX_SUBKEYS: usize = 200;
@@ -22,10 +24,11 @@ pub(super) fn apply(
     schedule: &Record,
     position: RecordPosition,
 ) -> Result<(), TxnError> {
-    if txn.get::<PositionRow>(b"s")?.is_some_and(|PositionRow(current)| current < position) {
+    if txn.get::<PositionRow>(SCHEDULE_KEY)?.is_some_and(|PositionRow(current)| current < position)
+    {
         return Ok(());
     }
-    txn.put(b"s", &PositionRow(position));
+    txn.put(SCHEDULE_KEY, &PositionRow(position));
     clear_subkeys(txn)?;
     let mut keys: Vec<_> = subkeys(schedule).into_iter().collect();
     // Sort revoked subkeys first, so that revocations are kept when the list is truncated to
@@ -48,8 +51,9 @@ pub(super) fn on_removed(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
 ) -> Result<(), TxnError> {
-    let is_current =
-        txn.get::<PositionRow>(b"s")?.is_some_and(|PositionRow(current)| current == *position);
+    let is_current = txn
+        .get::<PositionRow>(SCHEDULE_KEY)?
+        .is_some_and(|PositionRow(current)| current == *position);
     if is_current { clear_subkeys(txn) } else { Ok(()) }
 }
 

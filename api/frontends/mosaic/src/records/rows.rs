@@ -216,6 +216,9 @@ pub(crate) fn ephemeral_key(id: &Reference) -> Vec<u8> {
     [b"e", &id.0[..]].concat()
 }
 
+/// Key of the row that holds the position of the user's current key schedule.
+pub(crate) const SCHEDULE_KEY: &[u8] = b"s";
+
 /// Returns the key of the row that authorizes a subkey to sign for the user.
 pub(crate) fn subkey_key(key: &PublicKey) -> Vec<u8> {
     [b"s", &key.0[..]].concat()

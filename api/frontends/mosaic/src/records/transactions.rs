@@ -19,11 +19,11 @@ use super::{
     key_schedule::{self, MAX_SUBKEYS},
     rows::{
         ArrivalRow, Audience, AuthorKey, CountersRow, EphemeralExpiry, INBOX, MarkerRow,
-        RecipientKey, RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
-        UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
-        ephemeral_key, inbox_entity, inbox_tag_prefix, is_public_kind, kind_prefix, lease_key,
-        received_prefix, record_key, revocation_key, signer_prefix, subkey_key, tag_entity,
-        tag_hash, timestamp_from_ms, version_rows,
+        RecipientKey, RecordContent, RecordPosition, RecordRow, SCHEDULE_KEY, SignerRow, SubkeyRow,
+        TagUpdate, UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix,
+        blob_link_prefix, ephemeral_key, inbox_entity, inbox_tag_prefix, is_public_kind,
+        kind_prefix, lease_key, received_prefix, record_key, revocation_key, signer_prefix,
+        subkey_key, tag_entity, tag_hash, timestamp_from_ms, version_rows,
     },
     tombstones::{self, Tombstone},
 };
@@ -589,7 +589,7 @@ pub(super) fn prune_author(
     if txn.get::<CountersRow>("")?.is_none_or(|counters| counters.stored == 0)
         && txn.scan_keys(b"n", b"o", MAX_ERASED_RECORDS + 1)?.is_empty()
     {
-        let is_kept = |key: &[u8]| key == b"s" || tombstones::may_cover_key_schedule(key);
+        let is_kept = |key: &[u8]| key == SCHEDULE_KEY || tombstones::may_cover_key_schedule(key);
         keys.iter().filter(|key| !is_kept(key)).for_each(|key| txn.delete(key));
         txn.delete("");
     }

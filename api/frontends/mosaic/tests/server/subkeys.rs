@@ -31,14 +31,14 @@ pub(crate) fn schedule(
 }
 
 #[tokio::test]
-async fn subkey_upload_belongs_to_user_only_if_attested() {
+async fn subkey_upload_belongs_to_user_only_if_attested_in_the_current_schedule() {
     for (attester, is_attested) in [(user_key(1), false), (user_key(2), true)] {
         let (node, master) = (TestNode::start().await, user_key(1));
         let connection = node.connect(None).await;
-        assert_eq!(
-            submit(&connection, &schedule(&master, 1, (0, 0), &attester)).await,
-            ResultCode::ACCEPTED
-        );
+        for (time, attester) in [(2, &attester), (1, &user_key(2))] {
+            let schedule = schedule(&master, time, (0, 0), attester);
+            assert_eq!(submit(&connection, &schedule).await, ResultCode::ACCEPTED);
+        }
         assert_eq!(upload_picture(&node, Some(2), PICTURE).await, ResultCode::ACCEPTED);
         let withdraw_all =
             RecordDraft { kind: Kind::WITHDRAWAL, ..draft(&master, now().0, &node.key.0) };
