@@ -115,6 +115,7 @@ fn add_cluster_requests(table: &mut Endpoints<Components>) {
     table.add::<local::GetChunk>(chunks);
     table.add::<server::GetRoot>(blobs);
     table.add::<server::HasAllBlobs>(blobs);
+    table.add::<server::IsScrubbed>(blobs);
     table.add::<server::AbortUpload>(blobs);
 
     let admin: Locate<Components, AdminHandler> = |node| Some(&node.admin_handler);

@@ -434,7 +434,8 @@ fn replicas(calls: &mut Calls) {
     );
     calls.add(GetChunk { group, blob, index: 1 }, ChunkResult::Chunk(chunk));
     calls.add(GetRoot { group, blob, chunk_count: 2 }, Root { replica: 7, root: Some([1; 32]) });
-    calls.add(HasAllBlobs { group, replica: 7, index: 8, is_last_copy: true }, true);
+    calls.add(HasAllBlobs { group, replica: 7, index: 8 }, true);
+    calls.add(IsScrubbed { group, replica: 7, version: 8 }, true);
     calls.add(AbortUpload { group, blob, chunk_count: 2 }, ());
 
     calls.add(ReportCounter { storage_id: 7, counter: 9 }, 9);

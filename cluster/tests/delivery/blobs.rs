@@ -475,25 +475,30 @@ fn sim_shard_with_lost_blob_is_not_split() {
 }
 
 #[test]
-fn sim_last_replica_repairs_corrupt_blob_before_the_others_are_removed() {
-    simulate(82, |seed| async move {
-        let (cluster, bob) = start_with_pending_messages(seed).await;
-        cluster.corrupt_chunks(1);
-        let admin = cluster.node(1).admin();
-        let mut desired =
-            DesiredState { replicas: Some(1), nodes: Some([2].into()), ..Default::default() };
-        let Err(AdminError::DesiredState(DesiredStateError::SingleReplicaUnconfirmed {
-            plan, ..
-        })) = admin.apply(desired.clone(), false, deadline()).await
-        else {
-            panic!("a single replica should need a confirmation");
-        };
-        desired.confirm_single_replica = Some(plan);
-        admin.apply(desired, false, deadline()).await.unwrap();
-        let is_last = async || cluster.chunk_counts() == [0, 1, 0];
-        eventually("one copy remains", Duration::from_secs(300), is_last).await;
-        assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await[0].content.len(), 90_000);
-    });
+fn sim_last_replica_is_repaired_before_the_others_are_removed() {
+    for corrupt in [Cluster::corrupt_chunks, Cluster::corrupt_log] {
+        simulate(82, |seed| async move {
+            let (cluster, bob) = start_with_pending_messages(seed).await;
+            corrupt(&cluster, 1);
+            let admin = cluster.node(1).admin();
+            let mut desired =
+                DesiredState { replicas: Some(1), nodes: Some([2].into()), ..Default::default() };
+            let Err(AdminError::DesiredState(DesiredStateError::SingleReplicaUnconfirmed {
+                plan,
+                ..
+            })) = admin.apply(desired.clone(), false, deadline()).await
+            else {
+                panic!("a single replica should need a confirmation");
+            };
+            desired.confirm_single_replica = Some(plan);
+            admin.apply(desired, false, deadline()).await.unwrap();
+            let is_last = async || cluster.chunk_counts() == [0, 1, 0];
+            eventually("one copy remains", Duration::from_secs(300), is_last).await;
+            // Wait for the first periodic scrub, which would find any remaining corruption.
+            tokio::time::sleep(Duration::from_secs(90)).await;
+            assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await[0].content.len(), 90_000);
+        });
+    }
 }
 
 /// The operator would discard a disk that may hold the files on an unmounted volume.

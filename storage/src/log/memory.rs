@@ -17,7 +17,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::{
-    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, ScrubStep, StoreHealth,
+    WriteCallback,
 };
 
 /// The durable log data of a simulated node, which survives crashes.
@@ -55,6 +56,8 @@ struct MemoryGroup {
     entries: VecDeque<LogEntry>,
     /// Whether the group has lost records. A corrupt group rejects writes until it is dropped.
     is_corrupt: bool,
+    /// Whether the next scrub will find that the group has lost records.
+    has_latent_corruption: bool,
 }
 
 enum WriteOp {
@@ -142,6 +145,11 @@ impl MemoryLog {
     pub fn inject_corruption(&self) {
         self.inner.lock().visible.values_mut().for_each(|state| state.is_corrupt = true);
         self.disk.corrupt_tail();
+    }
+
+    /// Corrupts every group in a way that only a scrub detects.
+    pub fn inject_latent_corruption(&self) {
+        self.inner.lock().visible.values_mut().for_each(|state| state.has_latent_corruption = true);
     }
 
     /// Simulates a permanent disk failure. Pending writes fail with `error`, and later writes with
@@ -348,6 +356,13 @@ impl LogStore for MemoryLog {
         let reason = "the log is unreadable after this Raft group's last known record, so the \
                       group may have lost later records";
         is_corrupt.then(|| Error::Corruption { path: PathBuf::new(), offset: 0, reason })
+    }
+
+    fn scrub(&self, _max_bytes: usize) -> Result<ScrubStep, Error> {
+        for state in self.inner.lock().visible.values_mut() {
+            state.is_corrupt |= state.has_latent_corruption;
+        }
+        Ok(ScrubStep { is_last: true, ..ScrubStep::default() })
     }
 
     fn health(&self) -> StoreHealth {

@@ -109,20 +109,14 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Returns the corruption error if `group` has lost log records that were already synced. A
     /// corrupt group rejects writes. It must be deleted and then copied again from the leader.
-    fn corruption(&self, group: GroupId) -> Option<Error> {
-        let _ = group;
-        None
-    }
+    fn corruption(&self, group: GroupId) -> Option<Error>;
 
     /// Reads about `max_bytes` more bytes of the log from disk and verifies their checksums. Blocks
     /// on disk I/O.
     ///
     /// Each call continues where the previous call stopped. When the end of the log is reached,
     /// Raft groups that lost records are marked corrupt (see [`LogStore::corruption`]).
-    fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
-        let _ = max_bytes;
-        Ok(ScrubStep { is_last: true, ..ScrubStep::default() })
-    }
+    fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error>;
 
     /// Incrementally builds the segment indexes that speed up the next open. Blocks on disk I/O.
     ///

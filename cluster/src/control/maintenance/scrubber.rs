@@ -3,6 +3,9 @@
 //! The scrubber slowly and repeatedly reads everything that this node stores. It also handles log
 //! corruption found by other readers, and builds the indexes of log segments.
 //!
+//! Before a group shrinks to one or two voters, its leader requests a scrub of the replicas that
+//! remain. The scrubber then works without its rate limit.
+//!
 //! Recovery depends on the corrupt data:
 //!
 //! - Log: the replica is re-seeded.
@@ -29,6 +32,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the scrubber first verifies all stored data, which lets the node finish starting.
 /// During startup, only the most recently written data is verified.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
+/// Minimum time between two passes if the second one was requested. A leader repeats its request
+/// for as long as a replica stays unreadable.
+const REQUESTED_PASS_DELAY: Duration = Duration::from_secs(3);
 /// Bytes of log or snapshot to read per step. This is a multiple of the block size and takes a few
 /// milliseconds.
 const STEP_BYTES: usize = 256 * 1024;
@@ -67,7 +73,11 @@ component! {
         /// The parts of the stored data that the scrubber must still verify in its current pass.
         /// Empty between two passes.
         tasks: VecDeque<ScrubTask>,
+        /// Whether the current pass covers all replicas, and not only those with a request.
+        is_periodic_pass: bool,
+        /// The end of the last periodic pass.
         last_pass_end: Instant = Instant::now(),
+        next_requested_pass: Instant = last_pass_end,
         next_pass: Instant = last_pass_end + process.config.scrub.interval.min(FIRST_PASS_DELAY),
     }
 }
@@ -106,9 +116,7 @@ impl Scrubber {
             return MIN_STEP_DELAY;
         }
         let Some(task) = self.tasks.pop_front() else {
-            if Instant::now() >= self.next_pass {
-                self.start_pass();
-            }
+            self.start_pass_if_due();
             return TICK_INTERVAL;
         };
         let mut work_time = Duration::ZERO;
@@ -121,24 +129,46 @@ impl Scrubber {
         if let Some(remaining) = remaining {
             self.tasks.push_front(remaining);
         } else if self.tasks.is_empty() {
-            self.last_pass_end = Instant::now();
-            tracing::debug!("scrub pass completed");
+            self.finish_pass();
         }
         ::metrics::counter!(metrics::SCRUB_BYTES_TOTAL).increment(bytes);
+        if self.replicas.all_groups().iter().any(|group| group.scrub_request.is_pending()) {
+            return MIN_STEP_DELAY;
+        }
         let rate = self.process.config.scrub.bytes_per_second.max(1);
         let throttle = (work_time * THROTTLE_FACTOR).min(TICK_INTERVAL);
         Duration::from_secs_f64(bytes as f64 / rate as f64).max(throttle).max(MIN_STEP_DELAY)
     }
 
-    fn start_pass(&mut self) {
-        self.next_pass = Instant::now() + self.process.config.scrub.interval;
+    /// Starts the periodic pass over all replicas, or a pass over those with a request.
+    fn start_pass_if_due(&mut self) {
+        let (now, mut groups) = (Instant::now(), self.replicas.all_groups());
+        self.is_periodic_pass = now >= self.next_pass;
+        if self.is_periodic_pass {
+            self.next_pass = now + self.process.config.scrub.interval;
+        } else {
+            groups.retain(|group| group.scrub_request.is_pending());
+            if groups.is_empty() || now < self.next_requested_pass {
+                return;
+            }
+        }
         self.tasks.push_back(ScrubTask::Log);
-        for group in self.replicas.all_groups() {
+        for group in groups {
+            group.scrub_request.start();
             self.tasks.push_back(ScrubTask::Rows(group.id));
             self.tasks.push_back(ScrubTask::Snapshot(group.id, None));
             if group.id != METADATA_GROUP {
                 self.tasks.push_back(ScrubTask::Blobs(group.id, BlobId([0; 16]), 0));
             }
+        }
+    }
+
+    fn finish_pass(&mut self) {
+        self.replicas.all_groups().iter().for_each(|group| group.scrub_request.finish());
+        self.next_requested_pass = Instant::now() + REQUESTED_PASS_DELAY;
+        if self.is_periodic_pass {
+            self.last_pass_end = Instant::now();
+            tracing::debug!("scrub pass completed");
         }
     }
 
@@ -165,6 +195,7 @@ impl Scrubber {
             }
             Err(error) => {
                 tracing::error!(%error, "failed to read the log while scrubbing; check the disk");
+                self.replicas.all_groups().iter().for_each(|group| group.scrub_request.cancel());
                 (0, None)
             }
         }
@@ -183,6 +214,7 @@ impl Scrubber {
             Err(error) => {
                 count_corruptions(1);
                 tracing::error!(group = id.0, %error, "state store is corrupt; check the disk");
+                group.scrub_request.cancel();
                 // A corrupt state store rejects all further requests. Make the node stop its
                 // replicas (fail-safe mode) until the store is rebuilt.
                 self.fail_safe.check_stores();
@@ -213,6 +245,7 @@ impl Scrubber {
             Err(error) => {
                 count_corruptions(1);
                 tracing::error!(group = id.0, %error, "snapshot is corrupt, writing a new one");
+                group.scrub_request.cancel();
                 // Replace the corrupt snapshot with a new one, built from the state store. This
                 // cannot copy corrupt rows unnoticed, because building the snapshot verifies the
                 // state store's checksum.

@@ -60,6 +60,9 @@ const MIN_REPLAY_BYTES: u64 = 16 * 1024 * 1024;
 const REPLAY_DIVISOR: u64 = 8;
 /// Maximum time that a new replica waits for a new snapshot. It suffices for the largest shard.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of voters that a group needs to keep its quorum while it repairs a corrupt replica. A
+/// group that shrinks below this number scrubs the remaining replicas first.
+const MIN_SELF_REPAIRING_VOTERS: usize = 3;
 
 component! {
     /// The task that changes the Raft membership of the groups that this node leads.
@@ -260,6 +263,15 @@ impl StepExecutor {
                 let next: Vec<_> = ids.iter().copied().map(node_of).collect();
                 let change = VoterChange { group: group.id, placement: desired, next: &next };
                 if self.voter_check.check(&[change]).await != [true] {
+                    return false;
+                }
+                if ids.len() < group.raft.voter_ids().count().min(MIN_SELF_REPAIRING_VOTERS)
+                    && !self.blob_server.are_scrubbed(group, &ids, desired.version).await
+                {
+                    tracing::debug!(
+                        group = group.id.0,
+                        "postponing voter change until the remaining voters are scrubbed"
+                    );
                     return false;
                 }
                 ChangeMembers::ReplaceAllVoters(ids)

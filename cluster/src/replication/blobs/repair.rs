@@ -84,9 +84,6 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
 /// Time for which a replica may lack a new blob before it raises an alarm. A blob write waits only
 /// for a majority, so the remaining replicas often lack the blob for a moment.
 const ALARM_DELAY: Duration = Duration::from_secs(2);
-/// Time for which a verification of all blob data counts. The leader checks twice per attempt to
-/// change the voters, and its attempts are seconds apart.
-const SCRUB_VALIDITY: Duration = Duration::from_secs(10 * 60);
 
 const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching them from other \
      replicas. If this alarm stays active, start the nodes that are down, because they may have \
@@ -109,8 +106,6 @@ struct RepairState {
     /// beginning.
     snapshot_installs: u64,
     last_gc: Option<Instant>,
-    /// The time at which [`BlobRepairer::complete_at`] last finished verifying all blob data.
-    last_scrub: Option<Instant>,
     /// Blobs that no scan will reach, and that are new or were found missing or corrupt. A blob
     /// stays in this set until it is complete or no longer referenced.
     suspects: BTreeSet<BlobId>,
@@ -352,33 +347,18 @@ impl BlobRepairer {
     }
 
     /// Fetches a replica's missing blobs and returns the log index up to which the replica has all
-    /// blobs. Returns `None` if blobs are still missing. With `must_scrub`, first reads the data of
-    /// all blobs, because other checks read only the chunk headers.
+    /// blobs. Returns `None` if blobs are still missing.
     ///
     /// If a repair is already running, this function waits for it. Returning early instead would
     /// mean that a busy replica is never reported as having all blobs.
-    pub(super) async fn complete_at(
-        self: &Arc<Self>,
-        group: &Arc<RaftGroup>,
-        must_scrub: bool,
-    ) -> Option<u64> {
+    pub(super) async fn complete_at(self: &Arc<Self>, group: &Arc<RaftGroup>) -> Option<u64> {
         let mut repair_state = self.repair_state(group).lock_owned().await;
         // The caller may make this replica a voter, so check the recent blobs again.
         repair_state.verified.clear();
         repair_state.is_scanned = false;
         // The caller waits only for seconds. Canceling the repair would discard the chunks in flight.
         let (repairer, group) = (Arc::clone(self), Arc::clone(group));
-        let repair = async move {
-            if must_scrub && repair_state.last_scrub.is_none_or(|at| at.elapsed() > SCRUB_VALIDITY)
-            {
-                let mut cursor = (blob_id(0, 0), 0);
-                while let Some(chunk) = repairer.local.scrub(&group, cursor).await {
-                    cursor = chunk.next;
-                }
-                repair_state.last_scrub = Some(Instant::now());
-            }
-            repairer.repair_replica(&group, &mut repair_state).await
-        };
+        let repair = async move { repairer.repair_replica(&group, &mut repair_state).await };
         self.process.tasks.spawn("repair-replica", repair).await.ok()??
     }
 
@@ -389,8 +369,12 @@ impl BlobRepairer {
         let mut repair_state = self.repair_state(group).lock_owned().await;
         (repair_state.complete_at, repair_state.scan_from) = (None, None);
         drop(repair_state);
-        self.complete_at(group, false).await.is_some()
-            && self.list_lost(group, 1).await == Some(vec![])
+        self.is_complete(group).await
+    }
+
+    /// Like [`Self::has_every_blob`], but trusts the earlier checks of old blobs.
+    pub(super) async fn is_complete(self: &Arc<Self>, group: &Arc<RaftGroup>) -> bool {
+        self.complete_at(group).await.is_some() && self.list_lost(group, 1).await == Some(vec![])
     }
 
     async fn repair_replica(

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{local::LocalBlobs, repair::BlobRepairer, replica_nodes};
 use crate::{
     machine::ReleasedBlob,
+    metadata::group_ids::METADATA_GROUP,
     replication::{membership::Membership, replicas::Replicas},
     rpc::{Call, Encoded, Request},
 };
@@ -61,8 +62,6 @@ pub(crate) struct HasAllBlobs {
     /// The Raft id of the replica.
     pub(crate) replica: u64,
     pub(crate) index: u64,
-    /// Whether the replica will be the only one, and must therefore verify the data of its blobs.
-    pub(crate) is_last_copy: bool,
 }
 
 impl Request for HasAllBlobs {
@@ -73,12 +72,33 @@ impl Request for HasAllBlobs {
     async fn handle(self, server: &BlobServer, _: Call) -> Option<bool> {
         let group = server.replicas.group(self.group);
         let group = group.filter(|group| *group.raft.node_id() == self.replica)?;
+        Some(server.repairer.complete_at(&group).await.is_some_and(|at| at >= self.index))
+    }
+}
+
+/// Requests a scrub of a replica, and asks whether that scrub has left the replica without corrupt
+/// or missing data. The sender repeats the request until the response is `true`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct IsScrubbed {
+    pub(crate) group: GroupId,
+    /// The Raft id of the replica.
+    pub(crate) replica: u64,
+    /// The version of the group's placement. Each version needs its own scrub.
+    pub(crate) version: u64,
+}
+
+impl Request for IsScrubbed {
+    const NAME: &str = "IsScrubbed";
+    type Handler = BlobServer;
+    type Response = bool;
+
+    async fn handle(self, server: &BlobServer, _: Call) -> Option<bool> {
+        let group = server.replicas.group(self.group);
+        let group = group.filter(|group| *group.raft.node_id() == self.replica)?;
         Some(
-            server
-                .repairer
-                .complete_at(&group, self.is_last_copy)
-                .await
-                .is_some_and(|at| at >= self.index),
+            group.scrub_request.poll(self.version)
+                && server.replicas.stores.log.corruption(group.id).is_none()
+                && (group.id == METADATA_GROUP || server.repairer.is_complete(&group).await),
         )
     }
 }

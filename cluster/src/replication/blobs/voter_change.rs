@@ -4,6 +4,9 @@
 //! The leader checks that the future voters have all blobs. From the last check until the
 //! membership change, the leader accepts no new blobs. After the change, a new blob must be stored
 //! on a majority of the new voters.
+//!
+//! These checks read only chunk headers. Before a group shrinks to one or two voters, these voters
+//! scrub all their data, because the removed ones may have the only good copies.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     RETRY_BACKOFF,
-    server::{BlobServer, HasAllBlobs},
+    server::{BlobServer, HasAllBlobs, IsScrubbed},
 };
 use crate::{
     machine::Command,
     metadata::group_ids::shard_of,
     replication::raft::{BlobPauseGuard, RaftGroup, node_of},
-    rpc,
+    rpc::{self, Request},
 };
 
 /// Maximum time for one check that the future voters have all blobs. New blobs are paused during
@@ -84,18 +87,38 @@ impl BlobServer {
         index: u64,
         deadline: Instant,
     ) -> bool {
+        let request = |replica| HasAllBlobs { group: group.id, replica, index };
+        let complete = self.ask_voters(voters, request, deadline).await;
         let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
-        let is_last_copy = voters.len() == 1 && *voters != current_voters;
-        let calls = voters.iter().map(|replica| {
-            let request = HasAllBlobs { group: group.id, replica: *replica, index, is_last_copy };
-            let to = (node_of(*replica), Lane::Bulk);
-            timeout_at(deadline, rpc::call(&*self.membership.network, self, to, request, deadline))
-        });
-        let responses = join_all(calls).await;
-        let complete =
-            voters.iter().zip(responses).filter(|(_, response)| matches!(response, Ok(Ok(true))));
-        let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
         voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))
             && complete.len() > voters.len() / 2
+    }
+
+    /// Returns `true` if all `voters` have passed a scrub for this version of the group's
+    /// placement. The first call starts the scrubs.
+    pub(crate) async fn are_scrubbed(
+        &self,
+        group: &RaftGroup,
+        voters: &BTreeSet<u64>,
+        version: u64,
+    ) -> bool {
+        let request = |replica| IsScrubbed { group: group.id, replica, version };
+        let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
+        self.ask_voters(voters, request, deadline).await == *voters
+    }
+
+    /// Sends a request to each of `voters`, and returns those that respond with `true`.
+    async fn ask_voters<R: Request<Handler = Self, Response = bool>>(
+        &self,
+        voters: &BTreeSet<u64>,
+        request: impl Fn(u64) -> R,
+        deadline: Instant,
+    ) -> BTreeSet<u64> {
+        let calls = voters.iter().map(|&replica| {
+            let (to, request) = ((node_of(replica), Lane::Bulk), request(replica));
+            timeout_at(deadline, rpc::call(&*self.membership.network, self, to, request, deadline))
+        });
+        let responses = voters.iter().zip(join_all(calls).await);
+        responses.filter(|(_, it)| matches!(it, Ok(Ok(true)))).map(|(id, _)| *id).collect()
     }
 }

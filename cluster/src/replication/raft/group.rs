@@ -33,6 +33,7 @@ use super::{
     replica_state::ReplicaState,
     rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotEnd, SnapshotOffset},
+    scrub_request::ScrubRequest,
     snapshot_receiver::IncomingSnapshot,
     state_machine::GroupStateMachine,
     types::{EntryData, EntryResponse, LogId, TypeConfig, incarnation_of, node_of},
@@ -60,6 +61,7 @@ pub(crate) struct RaftGroup {
     pub(crate) state: Arc<ReplicaState>,
     pub(crate) log: GroupLog,
     pub(crate) gate: ReplicaGate,
+    pub(crate) scrub_request: ScrubRequest,
     /// The last leader, and its term, whose log was verified to contain all entries that this
     /// replica has applied.
     pub(crate) checked_leader: Mutex<Option<(NodeId, u64)>>,
@@ -126,6 +128,7 @@ impl RaftGroup {
             state,
             log,
             gate,
+            scrub_request: ScrubRequest::default(),
             checked_leader: Mutex::default(),
             at_start,
             snapshots,

@@ -25,6 +25,7 @@ mod rpc;
 mod runtime;
 #[cfg(test)]
 pub(crate) mod samples_tests;
+mod scrub_request;
 mod snapshot_receiver;
 mod snapshot_sender;
 mod spare_follower;

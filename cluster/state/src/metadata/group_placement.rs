@@ -161,10 +161,11 @@ impl Placement {
             for config in [&self.voters, &self.target] {
                 let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
                 let healthy = nodes(config).filter(is_healthy).count();
-                // A group that grows to two voters could otherwise never replace the new replica.
-                // Its other voter has every committed entry.
-                let is_second = config.len() == 2 && !contains_node(&self.voters, node);
-                let needed = if is_second { 1 } else { config.len() / 2 + 1 };
+                // A group that grows or shrinks to two voters could otherwise never finish that
+                // change. Once the change takes effect, the other voter has every committed entry.
+                let is_future_pair = config.len() == 2
+                    && (self.voters.len() > 2 || !contains_node(&self.voters, node));
+                let needed = if is_future_pair { 1 } else { config.len() / 2 + 1 };
                 if contains_node(config, node) && healthy < needed {
                     return Err(ReseedError::WouldLoseMajority);
                 }
@@ -328,6 +329,14 @@ mod tests {
         assert!(placement.reseed(B).is_ok());
         placement.settle();
         assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
+    }
+
+    #[test]
+    fn one_remaining_replica_of_a_group_that_shrinks_to_two_voters_can_be_reseeded() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.retarget(&[A, B]);
+        assert!(placement.reseed(B).is_ok());
+        assert_eq!(placement.reseed(A), Err(ReseedError::WouldLoseMajority));
     }
 
     #[test]

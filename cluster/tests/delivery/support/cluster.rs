@@ -183,6 +183,12 @@ impl Cluster {
         }
     }
 
+    /// Corrupts a running node's log in a way that only a scrub detects.
+    pub(crate) fn corrupt_log(&self, index: usize) {
+        let running = self.running[index].as_ref().expect("the node should be running");
+        running.disk.log.inject_latent_corruption();
+    }
+
     /// Crashes a node and discards its unsynced log writes.
     pub(crate) fn crash(&mut self, index: usize) {
         let running = self.running[index].take().expect("the node should be running");

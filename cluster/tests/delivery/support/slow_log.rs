@@ -4,8 +4,8 @@ use std::{ops::Range, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{
-    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, MemoryLog, StoreHealth,
-    WriteCallback,
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, MemoryLog, ScrubStep,
+    StoreHealth, WriteCallback,
 };
 
 /// Wraps a log and delays each read by `read_delay` of simulated time.
@@ -63,6 +63,14 @@ impl LogStore for SlowLog {
             tokio::time::sleep(read_delay).await;
             entries.await
         })
+    }
+
+    fn corruption(&self, group: GroupId) -> Option<Error> {
+        self.log.corruption(group)
+    }
+
+    fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
+        self.log.scrub(max_bytes)
     }
 
     fn health(&self) -> StoreHealth {
