@@ -154,14 +154,14 @@ async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
-    let (args, action, direction, position) = match command {
-        ClockCommand::Confirm(args) => (args, ClockAction::Confirm, "forward", "behind"),
-        ClockCommand::Reset(args) => (args, ClockAction::Reset, "back", "ahead of"),
+    let (args, action, direction) = match command {
+        ClockCommand::Confirm(args) => (args, ClockAction::Confirm, "forward"),
+        ClockCommand::Reset(args) => (args, ClockAction::Reset, "back"),
     };
     let count = args.call_once(async |api| api.adjust_clock(action).await).await?;
     let shards = plural(count, "shard");
     let text = match count {
-        0 => format!("nothing changed: no shard has a date that is {position} the wall clock"),
+        0 => format!("nothing changed: no shard is waiting to move its date {direction}"),
         _ => format!("done: moved the date of {shards} {direction} to the wall clock"),
     };
     print_result(args.output, &CountOutcome::done(count), text);

@@ -302,6 +302,9 @@ fn format_blocked_groups(groups: &[RaftGroupStatus]) -> String {
         *counts.entry(nodes).or_default() += 1;
     }
     let line = |((missing, corrupt), count): (&(String, String), &usize)| match count {
+        _ if missing.is_empty() => {
+            format!("{count} group(s) have no leader: the replicas on node {corrupt} are corrupt\n")
+        }
         1 => format!(
             "1 group is waiting for node {missing}: its replica on node {corrupt} is corrupt\n"
         ),
@@ -553,6 +556,8 @@ GROUP ";
         sample.groups.iter_mut().for_each(|group| group.corrupt = vec![2]);
         let expected = "17 groups are waiting for node 1: their replicas on node 2 are corrupt\n";
         assert_eq!(format_blocked_groups(&sample.groups), expected);
+        sample.groups.iter_mut().for_each(|group| group.corrupt = vec![1, 2]);
+        assert!(format_blocked_groups(&sample.groups).starts_with("17 group(s) have no leader"));
     }
 
     #[test]
