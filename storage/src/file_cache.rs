@@ -2,8 +2,9 @@
 
 use std::{
     collections::VecDeque,
-    fs::{File, OpenOptions},
+    fs::{self, File, OpenOptions},
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock, Weak},
 };
@@ -84,9 +85,19 @@ impl LazyFile {
     }
 }
 
+/// Fails unless `path` still names `file`. An open file stays usable after it was deleted or
+/// replaced, but the next start would not find its data.
+pub(crate) fn check_path(file: &File, path: &Path) -> io::Result<()> {
+    let (open, named) = (file.metadata()?, fs::metadata(path)?);
+    if (open.dev(), open.ino()) != (named.dev(), named.ino()) {
+        return Err(io::Error::other("the file was replaced"));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{fs, os::unix::fs::FileExt as _};
+    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::{FileExt, MetadataExt as _},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use heliograph_platform as platform;
 
 use crate::{
-    file_cache::{FileCache, LazyFile},
+    file_cache::{FileCache, LazyFile, check_path},
     file_lock::lock,
 };
 
@@ -41,7 +41,7 @@ pub(super) trait DiskFile: Send + Sync {
     }
     /// Returns the file's size in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Fails unless `path` still names this file, which [`Disk::create`] has returned.
+    /// Fails unless `path` still names this file.
     fn check_path(&self, _path: &Path) -> io::Result<()> {
         Ok(())
     }
@@ -110,11 +110,7 @@ impl DiskFile for File {
     }
 
     fn check_path(&self, path: &Path) -> io::Result<()> {
-        let (open, named) = (self.metadata()?, fs::metadata(path)?);
-        if (open.dev(), open.ino()) != (named.dev(), named.ino()) {
-            return Err(io::Error::other("the file was replaced"));
-        }
-        Ok(())
+        check_path(self, path)
     }
 }
 
@@ -153,6 +149,10 @@ impl DiskFile for LazyFile {
 
     fn len(&self) -> io::Result<u64> {
         self.get()?.len()
+    }
+
+    fn check_path(&self, path: &Path) -> io::Result<()> {
+        check_path(&*self.get()?, path)
     }
 }
 

@@ -1,6 +1,10 @@
 //! Traits that abstract snapshot storage over real files and memory.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use crate::Error;
 
@@ -14,6 +18,11 @@ pub(super) trait ReadAt: Send + Sync {
     /// the disk.
     fn evict_cache(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
+    }
+
+    /// Fails unless `path` still names this file.
+    fn check_path(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
     }
 }
 

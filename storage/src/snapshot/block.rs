@@ -198,6 +198,11 @@ impl BlockReader {
         self.source.evict_cache(offset, bytes);
     }
 
+    /// Fails if the published file has been deleted or replaced.
+    pub(super) fn check_path(&self) -> Result<(), Error> {
+        self.source.check_path(&self.path).map_err(|error| io_error("read", &self.path, error))
+    }
+
     pub(super) fn corruption_error(&self, offset: u64, reason: &'static str) -> Error {
         metrics::state_corruption_found();
         Error::Corruption { path: self.path.clone(), offset, reason }

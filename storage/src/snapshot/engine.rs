@@ -163,6 +163,10 @@ impl SnapshotStore {
     /// Verifies about `len` bytes at `offset` from disk, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`]. To
     /// continue, advance `offset` by the returned byte count.
     pub fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
+        // The store replaces a group's file only while it holds this lock.
+        if let Some(files) = self.engine.groups.lock().get(&info.group) {
+            files.current.reader.check_path()?;
+        }
         let reader = &self.engine.find(info)?.reader;
         reader.evict_cache(offset, len as u64);
         let bytes = reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?.len() as u64;

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     Error, GroupId, Keyring,
     error::{io_error, list_dir, sync_dir},
+    file_cache::check_path,
 };
 
 impl SnapshotStore {
@@ -168,6 +169,10 @@ impl ReadAt for OpenFile {
 
     fn evict_cache(&self, offset: u64, bytes: u64) {
         heliograph_platform::evict_from_cache(&self.file, offset, bytes);
+    }
+
+    fn check_path(&self, path: &Path) -> io::Result<()> {
+        check_path(&self.file, path)
     }
 }
 

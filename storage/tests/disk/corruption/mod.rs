@@ -341,3 +341,23 @@ fn scrub_detects_corruption_on_running_node() {
         assert!(reported > 0, "corrupting a {kind} file should affect at least one group");
     }
 }
+
+#[test]
+fn scrub_detects_file_that_was_deleted_or_replaced_while_open() {
+    for (kind, is_replaced) in
+        [("log", false), ("log", true), ("snapshot", false), ("snapshot", true)]
+    {
+        let dir = crate::scratch::dir();
+        let node = start_node(dir.path());
+        let is_intact = || matches!(node.scrub(), (0, groups) if groups.is_empty());
+        assert!(is_intact());
+        let files = read_files(dir.path());
+        let file = files.keys().find(|file| file.extension().is_some_and(|it| it == kind));
+        let path = dir.path().join(file.unwrap());
+        std::fs::remove_file(&path).unwrap();
+        if is_replaced {
+            std::fs::write(&path, b"").unwrap();
+        }
+        assert!(!is_intact(), "{}", path.display());
+    }
+}

@@ -175,13 +175,13 @@ impl TestNode {
         }
     }
 
-    /// Scrubs all stores once. Returns the number of corrupt log locations and the error of each
-    /// corrupt group.
+    /// Scrubs all stores once. Returns the number of corrupt or unreadable log locations, and the
+    /// error of each corrupt group.
     pub(crate) fn scrub(&self) -> (u32, BTreeMap<GroupId, Error>) {
         let mut corruptions = 0;
         let mut corrupt_groups = BTreeMap::new();
         loop {
-            let step = self.log.scrub(5000).unwrap();
+            let Ok(step) = self.log.scrub(5000) else { return (1, corrupt_groups) };
             corruptions += step.corruptions;
             if step.is_last {
                 break;
