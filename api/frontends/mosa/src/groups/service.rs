@@ -383,7 +383,7 @@ fn sign_receipts(
     digests: impl Iterator<Item = Digest>,
 ) -> Result<Vec<Opaque>, Problem> {
     let secret = gateway.entities.secret(SecretName::Challenges)?;
-    // No device can register an id with a leading space, so no challenge has this owner.
+    // No device can register an id with a leading space, and a challenge is never a digest.
     let mac = |digest: Digest| Opaque(secret.mac(" roster", &digest.to_string()).to_vec().into());
     Ok(digests.map(mac).collect())
 }
