@@ -2,11 +2,15 @@
 //! actually uses, or from those of its peers. A running node raises an alarm for these differences,
 //! logs them, and counts them in a metric.
 
-use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use heliograph_cluster::{ConfigDifferences, Node, NodeId};
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
-use heliograph_storage::{Error as StorageError, Keyring};
+use heliograph_storage::{Error as StorageError, Keyring, LogStore};
 use tokio::time::Instant;
 
 use super::{certificate_reload::CertificateMonitor, storage_keys::load_wrapping_keys};
@@ -37,7 +41,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn watch(
     node: &Node,
     config: &Config,
-    keys: &Keyring,
+    (keys, log): (&Keyring, &Arc<dyn LogStore>),
     certificates: &CertificateMonitor,
 ) -> Infallible {
     let data_dir = config.node.data_dir.clone();
@@ -48,7 +52,7 @@ pub(super) async fn watch(
     let (mut file_error, mut next_key_check) = (None, Instant::now());
     loop {
         if Instant::now() >= next_key_check {
-            file_error = repair_keys(config, keys).await.or(check_stores(config).await);
+            file_error = repair_keys(config, keys).await.or(check_stores(config, log).await);
             next_key_check = Instant::now() + KEY_CHECK_INTERVAL;
         }
         if let Some(error) =
@@ -104,11 +108,16 @@ pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Strin
     tokio::task::spawn_blocking(repair).await.ok()?.err()
 }
 
-/// Returns the error if the volume of a store has been replaced, or has another store's marker.
-async fn check_stores(config: &Config) -> Option<String> {
+/// Returns the error if the volume of a store has been replaced, or has another store's marker,
+/// or if a file of the log has been deleted.
+async fn check_stores(config: &Config, log: &Arc<dyn LogStore>) -> Option<String> {
     let (owner, dir) = (super::data_dir_owner(config), config.node.data_dir.clone());
-    let result = tokio::task::spawn_blocking(move || owner.check_stores(&dir)).await;
-    result.ok()?.err().map(|error| error.to_string())
+    let log = Arc::clone(log);
+    let check = move || {
+        owner.check_stores(&dir).map_err(|error| error.to_string())?;
+        log.check_files().map_err(|error| error.to_string())
+    };
+    tokio::task::spawn_blocking(check).await.ok()?.err()
 }
 
 fn peer_drift((key, nodes): (&str, Vec<NodeId>)) -> Drift {

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
 use heliograph_cluster_api::ClusterServices;
 use heliograph_server::{Server, ServerStartError};
-use heliograph_storage::Keyring;
+use heliograph_storage::{Keyring, LogStore};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{Network as _, QuicNetwork};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -52,6 +52,7 @@ struct RunningNode {
     certificates: Arc<CertificateMonitor>,
     issuers: IssuerWatch,
     keys: Keyring,
+    log: Arc<dyn LogStore>,
     server: Server,
     /// The token that tells the server and the background tasks to stop. It is canceled when the
     /// node shuts down.
@@ -234,7 +235,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
             .or_exit(ExitReason::Configuration)?;
     let (tracer, trace_exporter) = traces.unzip();
     cluster.tracer = tracer;
-    let keys = stores.keys.clone();
+    let (keys, log) = (stores.keys.clone(), Arc::clone(&stores.log));
     let node = Node::start(cluster, stores, Arc::clone(&network) as _, config.test_hooks.env())
         .await
         .map_err(map_start_error)?;
@@ -260,6 +261,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         certificates,
         issuers,
         keys,
+        log,
         server,
         shutdown,
         trace_exporter,
@@ -289,7 +291,8 @@ async fn serve(
 ) -> StopCause {
     let mut becoming_ready = Some(Box::pin(running.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
-    let drift = super::drift::watch(&running.node, config, &running.keys, &running.certificates);
+    let storage = (&running.keys, &running.log);
+    let drift = super::drift::watch(&running.node, config, storage, &running.certificates);
     let mut drift = std::pin::pin!(drift);
     let (entities, untrusted) = (running.node.entities(), &running.certificates.is_ca_untrusted);
     let next_renewal =

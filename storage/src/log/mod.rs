@@ -273,6 +273,13 @@ impl LogStore for SegmentLog {
         self.scrubber.lock().step(&self.shared, max_bytes)
     }
 
+    fn check_files(&self) -> Result<(), Error> {
+        let segments = Vec::from_iter(self.shared.inner.lock().segments.keys().copied());
+        segments.into_iter().try_for_each(|sequence| {
+            self.shared.check_segment(sequence, |path| std::fs::metadata(path).map(drop))
+        })
+    }
+
     fn build_indexes(&self, max_bytes: usize) -> Result<u64, Error> {
         self.shared.watermark.sync_if_due()?;
         self.index_builder.lock().step(&self.shared, max_bytes)

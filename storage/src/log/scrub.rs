@@ -138,13 +138,7 @@ impl SegmentCursor {
         max_bytes: usize,
         groups: &mut GroupTracker,
     ) -> Result<u64, Error> {
-        let path = segment_path(&shared.config.dir, self.sequence);
-        // The log unlists a segment before it deletes the file.
-        if let Err(error) = self.file.check_path(&path)
-            && shared.inner.lock().segments.contains_key(&self.sequence)
-        {
-            return Err(io_error("read", &path, error));
-        }
+        shared.check_segment(self.sequence, |path| self.file.check_path(path))?;
         let remaining = usize::try_from(self.limit - self.offset).unwrap_or(usize::MAX);
         let mut read_len = max_bytes.max(SEGMENT_HEADER_BYTES + RECORD_HEADER_BYTES).min(remaining);
         let mut bytes = self.bytes(shared, read_len)?;

@@ -3,7 +3,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    io,
     ops::Range,
+    path::Path,
     sync::Arc,
     thread::ThreadId,
 };
@@ -19,7 +21,7 @@ use super::{
         body::{self, ENTRIES_HEADER_BYTES, ENTRY_HEADER_BYTES},
     },
     report::Corruption,
-    segment::Segment,
+    segment::{Segment, segment_path},
     sync_watermark::SyncWatermark,
     visible_group::VisibleGroup,
     written_group::{EntryLocation, SegmentUsage, WrittenGroup},
@@ -27,6 +29,7 @@ use super::{
 use crate::{
     Error, GroupId, LogEntry, LogPosition, StoreHealth, WriteCallback,
     encryption::{EncryptedStore, Encryptor, KeyView, ReencryptProgress},
+    error::io_error,
     metrics,
 };
 
@@ -136,6 +139,22 @@ pub(super) struct ReadPlan {
 }
 
 impl Shared {
+    /// Runs `check` on a segment's path. Ignores a failure if the log no longer needs the segment.
+    pub(super) fn check_segment(
+        &self,
+        sequence: u64,
+        check: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        let path = segment_path(&self.config.dir, sequence);
+        match check(&path) {
+            // The writer removes a segment from this map before it deletes the file.
+            Err(error) if self.inner.lock().segments.contains_key(&sequence) => {
+                Err(io_error("read", &path, error))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Queues a write for the log's writer thread. If the log or the group rejects writes, calls
     /// `done` with the error instead.
     ///

@@ -118,6 +118,14 @@ pub trait LogStore: Send + Sync + 'static {
     /// Raft groups that lost records are marked corrupt (see [`LogStore::corruption`]).
     fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error>;
 
+    /// Checks that no file that the next start needs has been deleted. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] with the path of a missing file. The log keeps using its open handle.
+    fn check_files(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Incrementally builds the segment indexes that speed up the next open. Blocks on disk I/O.
     ///
     /// Reads about `max_bytes` bytes and returns the number read, or 0 if there is nothing to

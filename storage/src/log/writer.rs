@@ -430,7 +430,10 @@ impl Writer {
                 inner.usage.remove_segment(*segment);
             }
             let path = segment_path(&self.shared.config.dir, *segment);
-            self.disk.remove(&path).map_err(|source| io_error("remove", &path, source))?;
+            match self.disk.remove(&path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                result => result.map_err(|source| io_error("remove", &path, source))?,
+            }
         }
         Ok(())
     }

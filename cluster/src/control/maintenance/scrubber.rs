@@ -194,6 +194,7 @@ impl Scrubber {
                 (step.bytes, (!step.is_last).then_some(ScrubTask::Log))
             }
             Err(error) => {
+                count_corruptions(1);
                 tracing::error!(%error, "failed to read the log while scrubbing; check the disk");
                 self.replicas.all_groups().iter().for_each(|group| group.scrub_request.cancel());
                 (0, None)

@@ -310,6 +310,24 @@ fn node_cannot_restart_until_its_keys_are_written_again() {
 
 #[test]
 #[ignore = "slow"]
+fn node_cannot_restart_while_a_log_segment_is_missing() {
+    let (mut node, alice) = start_with_message();
+    node.process.stop();
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+    let segment = node.dir.path().join("data/log/0000000000000001.log");
+    let moved = node.dir.path().join("moved");
+    fs::rename(&segment, &moved).unwrap();
+    node.process.wait_for_log("cannot-restart");
+
+    fs::rename(&moved, &segment).unwrap();
+    node.process.stop();
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn node_cannot_restart_after_a_rejected_certificate_reload() {
     let (node, _) = start_with_message();
     fs::write(node.dir.path().join("tls/cluster-ca.crt"), "garbage").unwrap();
