@@ -109,7 +109,7 @@ pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Strin
 }
 
 /// Returns the error if the volume of a store has been replaced, or has another store's marker,
-/// or if a file of the log has been deleted.
+/// or if a file of the log has been deleted, replaced or truncated.
 async fn check_stores(config: &Config, log: &Arc<dyn LogStore>) -> Option<String> {
     let (owner, dir) = (super::data_dir_owner(config), config.node.data_dir.clone());
     let log = Arc::clone(log);

@@ -274,9 +274,12 @@ impl LogStore for SegmentLog {
     }
 
     fn check_files(&self) -> Result<(), Error> {
-        let segments = Vec::from_iter(self.shared.inner.lock().segments.keys().copied());
-        segments.into_iter().try_for_each(|sequence| {
-            self.shared.check_segment(sequence, |path| std::fs::metadata(path).map(drop))
+        let mut segments = self.shared.inner.lock().segments.clone();
+        if let Some((sequence, active)) = segments.pop_last() {
+            self.shared.check_segment(sequence, |path| active.check_active(path))?;
+        }
+        segments.into_iter().try_for_each(|(sequence, sealed)| {
+            self.shared.check_segment(sequence, |path| sealed.check_length(path))
         })
     }
 

@@ -118,10 +118,11 @@ pub trait LogStore: Send + Sync + 'static {
     /// Raft groups that lost records are marked corrupt (see [`LogStore::corruption`]).
     fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error>;
 
-    /// Checks that no file that the next start needs has been deleted. Blocks on disk I/O.
+    /// Checks that no file that the next start needs has been deleted, replaced or truncated.
+    /// Blocks on disk I/O. Only [`Self::scrub`] verifies the records.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] with the path of a missing file. The log keeps using its open handle.
+    /// Returns [`Error::Io`] with the path of such a file. The log keeps using its open handle.
     fn check_files(&self) -> Result<(), Error> {
         Ok(())
     }

@@ -9,6 +9,7 @@ mod sled_segments;
 
 use std::{
     collections::BTreeMap,
+    fs,
     path::{Path, PathBuf},
     sync::OnceLock,
 };
@@ -331,7 +332,7 @@ fn scrub_detects_corruption_on_running_node() {
             let mut corrupt = current[file].clone();
             corrupt[offset] ^= 1 << rng.below(8);
             // Overwrite the file in place, because the node keeps it open.
-            std::fs::write(dir.path().join(file), &corrupt).unwrap();
+            fs::write(dir.path().join(file), &corrupt).unwrap();
             let (corruptions, corrupt) = node.scrub();
             let is_detected = corruptions > 0 || !corrupt.is_empty();
             assert!(is_detected, "seed {seed}: byte {offset} of {}", file.display());
@@ -339,6 +340,40 @@ fn scrub_detects_corruption_on_running_node() {
             node.close();
         }
         assert!(reported > 0, "corrupting a {kind} file should affect at least one group");
+    }
+}
+
+#[test]
+fn file_check_fails_if_next_start_would_not_find_the_log() {
+    type Fault = fn(&Path);
+    let delete: Fault = |path| fs::remove_file(path).unwrap();
+    let empty: Fault = |path| fs::write(path, b"").unwrap();
+    let replace_with_copy: Fault = |path| {
+        fs::copy(path, path.with_extension("copy")).unwrap();
+        fs::rename(path.with_extension("copy"), path).unwrap();
+    };
+    // The log's next write extends an emptied file again, and leaves zeros before its records.
+    let zero: Fault = |path| fs::write(path, vec![0; fs::read(path).unwrap().len()]).unwrap();
+    for (case, (fault, is_active, is_usable)) in [
+        (delete, false, false),
+        (empty, false, false),
+        (replace_with_copy, false, true),
+        (delete, true, false),
+        (empty, true, false),
+        (replace_with_copy, true, false),
+        (zero, true, false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let dir = crate::scratch::dir();
+        let node = start_node(dir.path());
+        node.check_log_files().unwrap();
+        let files = read_files(dir.path());
+        let mut segments = files.keys().filter(|it| it.extension().is_some_and(|it| it == "log"));
+        let segment = segments.nth_back(usize::from(!is_active)).unwrap();
+        fault(&dir.path().join(segment));
+        assert_eq!(node.check_log_files().is_ok(), is_usable, "case {case}");
     }
 }
 
@@ -354,9 +389,9 @@ fn scrub_detects_file_that_was_deleted_or_replaced_while_open() {
         let files = read_files(dir.path());
         let file = files.keys().find(|file| file.extension().is_some_and(|it| it == kind));
         let path = dir.path().join(file.unwrap());
-        std::fs::remove_file(&path).unwrap();
+        fs::remove_file(&path).unwrap();
         if is_replaced {
-            std::fs::write(&path, b"").unwrap();
+            fs::write(&path, b"").unwrap();
         }
         assert!(!is_intact(), "{}", path.display());
     }

@@ -202,6 +202,10 @@ impl TestNode {
         (corruptions, corrupt_groups)
     }
 
+    pub(crate) fn check_log_files(&self) -> Result<(), Error> {
+        self.log.check_files()
+    }
+
     fn scrub_snapshot(&self, group: GroupId) -> Result<(), Error> {
         let Some(info) = self.snapshots.current(group) else { return Ok(()) };
         let mut offset = 0;
