@@ -34,6 +34,8 @@ pub struct SoakLimits {
     pub disk_slack: u64,
     /// The further growth in bytes that each round may cause with data that does not expire.
     pub disk_per_round: u64,
+    /// The factor by which an attack may raise the p99 latency of honest clients.
+    pub attack_slowdown: u32,
 }
 
 /// The requirements that a test run must meet to pass: limits on downtime and memory, and the

@@ -154,7 +154,8 @@ pub(crate) fn check_round(history: &History, expectation: &Expectation) -> Verdi
     checks.extend(limits.map(|limits| availability::leadership::check(history, limits)));
     let confirmations = safety::confirmed_loss::check(history);
     checks.extend((confirmations.checked_count > 0).then_some(confirmations));
-    let (fairness, attacks) = availability::fairness::check(history);
+    let slowdown = expectation.soak.map(|limits| limits.attack_slowdown);
+    let (fairness, attacks) = availability::fairness::check(history, slowdown);
     checks.extend((!attacks.is_empty()).then_some(fairness));
     excuse_starvation(history, Verdict { checks, downtimes, attacks })
 }

@@ -210,7 +210,7 @@ mod tests {
             let restarted = Operation::AtRest { round, node: 2, pid: 100 + round, usage: START };
             [Operation::AtRest { round, node: 1, pid, usage }, restarted]
         });
-        let limits = SoakLimits { disk_slack: 16 * MIB, disk_per_round: MIB };
+        let limits = SoakLimits { disk_slack: 16 * MIB, disk_per_round: MIB, attack_slowdown: 1 };
         check_resources(&history(operations), limits, 96 * MIB)
     }
 
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn node_without_a_measurement_makes_the_check_inconclusive() {
         let rest = |(round, node)| Operation::AtRest { round, node, pid: 1, usage: START };
-        let limits = SoakLimits { disk_slack: 0, disk_per_round: 0 };
+        let limits = SoakLimits { disk_slack: 0, disk_per_round: 0, attack_slowdown: 1 };
         let result = check_resources(&history([(0, 1), (0, 2), (1, 1)].map(rest)), limits, 0);
         assert_eq!(result.outcome(), TestOutcome::Inconclusive);
     }

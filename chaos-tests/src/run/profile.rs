@@ -164,6 +164,8 @@ pub struct SoakProfile {
     /// The growth that each round may cause with data that does not expire, in MiB. Snapshots
     /// contain only live rows, so they may grow by this much and no more.
     pub disk_mib_per_round: u32,
+    /// The factor by which an attack may raise the p99 latency of honest clients.
+    pub max_attack_slowdown: u32,
     /// The factor that slows down registrations, invitations, message credits and MLS groups. The
     /// first three leave data that does not expire.
     pub slowdown: u32,
@@ -630,6 +632,7 @@ impl Profile {
             soak: self.soak.map(|soak| SoakLimits {
                 disk_slack: u64::from(soak.disk_slack_mib) << 20,
                 disk_per_round: u64::from(soak.disk_mib_per_round) << 20,
+                attack_slowdown: soak.max_attack_slowdown,
             }),
             required_faults: required_faults.into_iter().map(to_requirement).collect(),
             leadership: self.leadership.map(|limits| LeadershipLimits {

@@ -23,14 +23,14 @@ const MIN_QUIET_LATENCY: Duration = Duration::from_millis(20);
 ///
 /// The measurement of an attack ends at the next fault or recovery action. The result's
 /// `checked_count` is the number of sends during attacks. An anomaly is inconclusive if the test
-/// was starved during that attack.
-pub fn check(history: &History) -> (CheckResult, Vec<AttackImpact>) {
+/// was starved during that attack. `max_slowdown` replaces the default factor of the limit.
+pub fn check(history: &History, max_slowdown: Option<u32>) -> (CheckResult, Vec<AttackImpact>) {
     let (mut result, mut impacts) = (CheckResult::new("fairness"), Vec::new());
     let is_fault = |event: &&Event| matches!(event.operation, Operation::Fault { .. });
     let faults: Vec<&Event> = history.events.iter().filter(is_fault).collect();
     let first_fault = faults.first().map_or(Duration::MAX, |event| event.at);
     let quiet = accept_latency_during(history, Duration::ZERO..first_fault);
-    let limit = quiet.p99.max(MIN_QUIET_LATENCY) * MAX_SLOWDOWN;
+    let limit = quiet.p99.max(MIN_QUIET_LATENCY) * max_slowdown.unwrap_or(MAX_SLOWDOWN);
     for (index, event) in faults.iter().enumerate() {
         let Operation::Fault { fault: Fault::Attack { attack, .. }, reason, .. } = &event.operation
         else {
@@ -127,7 +127,7 @@ mod tests {
     fn send_that_completes_long_after_the_attack_is_invalid() {
         let mut builder = attacked();
         builder.send(Phase::Invoke, A, 1, 2).fault(Fault::StopLoad).wait(Duration::from_secs(1));
-        let (result, impacts) = check(&builder.send(Phase::Ok, A, 1, 2).build());
+        let (result, impacts) = check(&builder.send(Phase::Ok, A, 1, 2).build(), None);
         assert!(matches!(result.anomalies[..], [Anomaly::SlowedByAttack { .. }]), "{result:?}");
         assert_eq!((impacts[0].quiet_p99.as_millis(), impacts[0].p99.as_millis()), (10, 1030));
     }
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn failed_attempt_during_attack_is_invalid() {
         let history = attacked().push(Phase::Fail, failed_attempt()).send_ok(A, 1, 2).build();
-        let (result, impacts) = check(&history);
+        let (result, impacts) = check(&history, None);
         assert_eq!((result.outcome(), impacts[0].errors), (TestOutcome::Failed, 1));
     }
 
@@ -150,7 +150,7 @@ mod tests {
                 builder.send_ok(A, 1, 2).fault(attack()).push(Phase::Fail, failed_attempt());
             }
             let history = builder.send_ok(A, 1, 3).build();
-            let verdict = Verdict { checks: vec![check(&history).0], ..Verdict::default() };
+            let verdict = Verdict { checks: vec![check(&history, None).0], ..Verdict::default() };
             assert_eq!(excuse_starvation(&history, verdict).outcome(), expected);
         }
     }
@@ -161,7 +161,7 @@ mod tests {
         builder.send_ok(A, 1, 2).fault(Fault::Kill { nodes: vec![1] });
         builder.send(Phase::Invoke, A, 1, 3).wait(Duration::from_secs(1));
         builder.push(Phase::Fail, failed_attempt());
-        assert_eq!(check(&builder.build()).0.outcome(), TestOutcome::Passed);
+        assert_eq!(check(&builder.build(), None).0.outcome(), TestOutcome::Passed);
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
         let fault = Operation::Fault { fault: attack(), targets: Vec::new(), reason: None };
         let no_effect = attacked().send_ok(A, 1, 2).push(Phase::Unknown, fault).build();
         for history in [no_sends, no_effect] {
-            assert_eq!(check(&history).0.outcome(), TestOutcome::Inconclusive);
+            assert_eq!(check(&history, None).0.outcome(), TestOutcome::Inconclusive);
         }
     }
 }
