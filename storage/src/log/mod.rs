@@ -20,6 +20,7 @@ mod clock;
 mod compaction;
 mod config;
 mod disk;
+mod file_check;
 mod format;
 #[cfg(feature = "test-util")]
 pub(crate) mod memory;
@@ -58,6 +59,7 @@ pub use report::{Corruption, RecoveryReport, TornWrite};
 
 use self::{
     disk::{Disk, DiskFile, RealDisk},
+    file_check::FileChecker,
     reader::Reader,
     scrub::LogScrubber,
     segment_index::builder::IndexBuilder,
@@ -75,6 +77,7 @@ pub struct SegmentLog {
     shared: Arc<Shared>,
     threads: Mutex<Option<Threads>>,
     scrubber: Mutex<LogScrubber>,
+    file_checker: Mutex<FileChecker>,
     index_builder: Mutex<IndexBuilder>,
 }
 
@@ -152,7 +155,8 @@ impl SegmentLog {
         let thread = std::thread::Builder::new().name("log-writer".into());
         let writer = thread.spawn(move || writer.run()).map_err(spawn_error)?;
         let threads = Mutex::new(Some(Threads { writer, reader, _lock: opened.lock }));
-        Ok((SegmentLog { shared, threads, scrubber: Mutex::default(), index_builder }, report))
+        let (scrubber, file_checker) = Default::default();
+        Ok((SegmentLog { shared, threads, scrubber, file_checker, index_builder }, report))
     }
 
     fn enqueue(
@@ -274,13 +278,7 @@ impl LogStore for SegmentLog {
     }
 
     fn check_files(&self) -> Result<(), Error> {
-        let mut segments = self.shared.inner.lock().segments.clone();
-        if let Some((sequence, active)) = segments.pop_last() {
-            self.shared.check_segment(sequence, |path| active.check_active(path))?;
-        }
-        segments.into_iter().try_for_each(|(sequence, sealed)| {
-            self.shared.check_segment(sequence, |path| sealed.check_length(path))
-        })
+        self.file_checker.lock().check(&self.shared)
     }
 
     fn build_indexes(&self, max_bytes: usize) -> Result<u64, Error> {

@@ -1,16 +1,11 @@
 //! Paths of and handles to the segment files of a log.
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use super::{
-    disk::DiskFile,
-    format::{CrcChain, SEGMENT_HEADER_BYTES, SegmentHeader},
-    sync_watermark::SyncedOffset,
-};
+use super::{disk::DiskFile, format::CrcChain, sync_watermark::SyncedOffset};
 
 /// Returns the path of the segment with this sequence number.
 pub(super) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
@@ -24,27 +19,6 @@ pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
     /// Number of bytes in the segment file that hold log data, excluding unused preallocated space.
     pub(super) bytes: u64,
-}
-
-impl Segment {
-    /// Fails if the file at `path` is missing or too short to hold this segment.
-    pub(super) fn check_length(&self, path: &Path) -> io::Result<()> {
-        if fs::metadata(path)?.len() < self.bytes {
-            return Err(io::Error::other("the file was truncated"));
-        }
-        Ok(())
-    }
-
-    /// Also fails if the log writes to a file that the next start would not find or accept.
-    pub(super) fn check_active(&self, path: &Path) -> io::Result<()> {
-        self.file.check_path(path)?;
-        self.check_length(path)?;
-        // The next write extends an emptied file again, so the length alone is not enough.
-        let mut header = [0; SEGMENT_HEADER_BYTES];
-        self.file.read_at(&mut header, 0)?;
-        let decoded = SegmentHeader::decode(&header);
-        decoded.map(drop).map_err(|_| io::Error::other("the file's header was overwritten"))
-    }
 }
 
 /// The segment that new records are appended to.

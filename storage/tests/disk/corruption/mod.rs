@@ -354,9 +354,18 @@ fn file_check_fails_if_next_start_would_not_find_the_log() {
     };
     // The log's next write extends an emptied file again, and leaves zeros before its records.
     let zero: Fault = |path| fs::write(path, vec![0; fs::read(path).unwrap().len()]).unwrap();
+    // The newest segment is still preallocated, so it is longer than all others.
+    let replace_with_other: Fault = |path| {
+        let files = fs::read_dir(path.parent().unwrap()).unwrap().map(|it| it.unwrap().path());
+        let newest = files.filter(|it| it.extension() == path.extension()).max().unwrap();
+        fs::remove_file(path).unwrap();
+        fs::copy(newest, path).unwrap();
+    };
     for (case, (fault, is_active, is_usable)) in [
         (delete, false, false),
         (empty, false, false),
+        (zero, false, false),
+        (replace_with_other, false, false),
         (replace_with_copy, false, true),
         (delete, true, false),
         (empty, true, false),
