@@ -72,10 +72,7 @@ pub(crate) enum DataDirError {
     PermissionDenied(PathBuf),
     /// `identity.json`, which records the node and cluster that own the data directory, cannot be
     /// parsed.
-    #[error(
-        "{path} is corrupt; restore it from a backup, or rejoin this node with an empty data \
-         directory"
-    )]
+    #[error("{path} is corrupt; delete only this file, and the node writes it again")]
     CorruptIdentity {
         /// The path of the identity file.
         path: PathBuf,
@@ -571,7 +568,11 @@ pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
 
 /// Checks that `dir` belongs to `expected`. A directory without an owner is given to `expected`.
 fn check_or_write_identity(dir: &Path, expected: DataDirOwner) -> Result<(), DataDirError> {
-    let Some(identity) = read_identity(dir)? else { return write_identity(dir, expected) };
+    let Some(identity) = read_identity(dir)? else {
+        // A wrong identity would lock out the node that owns the stores.
+        expected.check_stores(dir)?;
+        return write_identity(dir, expected);
+    };
     let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
     let found = DataDirOwner { node: identity.node, cluster_id };
     if found == expected {
@@ -637,6 +638,15 @@ mod tests {
             assert!(matches!(error, DataDirError::PermissionDenied(_)), "{error}");
             assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         }
+    }
+
+    #[test]
+    fn refused_node_does_not_claim_directory_without_identity() {
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap().claim_stores().unwrap();
+        std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+        DataDir::open(dir.path(), DataDirOwner { node: 2, ..OWNER }, None).unwrap_err();
+        DataDir::open(dir.path(), OWNER, None).unwrap();
     }
 
     #[test]
