@@ -86,7 +86,9 @@ pub(super) fn remember_author(
         let mut count = 0;
         authors.retain(|(id, old)| {
             count += usize::from(old.account == author.account);
-            old.account != author.account || (*id != packet_id && count < MAX_AUTHORS / 2)
+            // Any gateway can report a delivery, so it may replace only its own entry.
+            let is_replaced = *id == packet_id && old.gateway == author.gateway;
+            old.account != author.account || (!is_replaced && count < MAX_AUTHORS / 2)
         });
         authors.insert(0, (packet_id, author.clone()));
         trim(authors);
@@ -227,6 +229,17 @@ pub(crate) mod tests {
         world.advance(AMBIGUITY_WINDOW);
         world.transact(&radio, |txn| write(txn, "eve", 300)).unwrap();
         assert_eq!(world.transact(&radio, |txn| find_reply_target(txn, 9)), Ok(Some("eve".into())));
+    }
+
+    #[test]
+    fn report_of_another_gateway_does_not_remove_an_author() {
+        let mut radio = TestEntity::new(node_entity(8));
+        radio.transact(|txn| write(txn, "alice", 1)).unwrap();
+        let (authors, _) = radio.transact(list_authors).unwrap();
+        let forged = ReplyTarget { gateway: 10, ..authors[0].1.clone() };
+        radio.transact(|txn| remember_author(txn, 1, &forged)).unwrap();
+        let (target, _) = radio.transact(|txn| find_reply_target(txn, 9)).unwrap();
+        assert_eq!(target, Some("alice".into()));
     }
 
     /// Applies one event of the model. The node number of Mom is 1, and that of Eve is 2.
