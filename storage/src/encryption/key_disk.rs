@@ -304,7 +304,9 @@ impl KeyDisk for KeyDir {
         let path = self.path(key_id);
         // Other read errors say nothing about the file, and the stores report a failing disk.
         let is_lost = fs::read(&path).map_or_else(
-            |error| error.kind() == io::ErrorKind::NotFound,
+            |error| {
+                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+            },
             |content| Zeroizing::new(content) != copy,
         );
         if is_lost {

@@ -38,7 +38,8 @@ impl FileChecker {
     }
 
     fn check_tail(&mut self, sequence: u64, segment: &Segment, path: &Path) -> io::Result<()> {
-        let file = File::open(path)?;
+        // Like the next start, which fails if an operator has copied the file back as root.
+        let file = File::options().read(true).write(true).open(path)?;
         // The earlier tail comes first, because later writes extend an emptied file again.
         if let Some(earlier) = self.0.get(&sequence) {
             earlier.check(&file)?;
