@@ -158,11 +158,21 @@ fn append_larger_than_segment_survives_reopen() {
 
 #[test]
 fn compaction_relocates_slow_group_and_deletes_dead_segments() {
+    assert_slow_group_pins_few_files(100, 8);
+}
+
+#[test]
+fn segment_that_is_half_in_use_does_not_pin_all_later_segments() {
+    assert_slow_group_pins_few_files(8000, 12);
+}
+
+/// Writes and purges about 20 segments after another group's entry of `entry_bytes`.
+fn assert_slow_group_pins_few_files(entry_bytes: usize, max_files: usize) {
     let disk = SimDisk::new(7);
     let log = open_intact(&disk);
     let slow_group = GroupId(9);
     write_and_wait(&log, |log, done| {
-        log.append(slow_group, vec![entry(slow_group, 1, 1, 100)], done)
+        log.append(slow_group, vec![entry(slow_group, 1, 1, entry_bytes)], done)
     })
     .expect("the write should succeed");
     write_and_wait(&log, |log, done| log.save_vote(slow_group, Bytes::from_static(b"v"), done))
@@ -179,9 +189,9 @@ fn compaction_relocates_slow_group_and_deletes_dead_segments() {
         drop(log);
         open_intact(&disk)
     };
-    assert!(disk.contents().len() <= 8, "{} files are left", disk.contents().len());
+    assert!(disk.contents().len() <= max_files, "{} files are left", disk.contents().len());
     let contents = read_group(&log, slow_group).expect("the read should succeed");
-    assert_eq!(contents.entries, vec![entry(slow_group, 1, 1, 100)]);
+    assert_eq!(contents.entries, vec![entry(slow_group, 1, 1, entry_bytes)]);
     assert_eq!(contents.state.vote, Some(Bytes::from_static(b"v")));
     assert_eq!(log.group(A).last, Some(LogPosition { term: 1, index: 2000 }));
 }

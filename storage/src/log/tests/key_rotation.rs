@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use super::{
     sim_disk::SimDisk,
-    support::{config, entry, open_unencrypted, read_all_groups, write_and_wait},
+    support::{TIMEOUT, config, entry, open_unencrypted, read_all_groups, write_and_wait},
 };
 use crate::{
     Error, GroupId, Keyring, LogPosition, MemoryKeyDisk, RetirementProgress,
     log::{
         SegmentLog,
+        clock::now,
         format::{
             RECORD_HEADER_BYTES, SegmentHeader,
             body::{decode_entry_headers, decrypt_entry},
@@ -82,6 +83,20 @@ fn count_decryptable(disk: &SimDisk, keys: &Keyring) -> usize {
         }
     }
     count
+}
+
+#[test]
+fn idle_log_reencrypts_its_entries_without_further_writes() {
+    let (disk, key_disk) = (SimDisk::new(1), MemoryKeyDisk::new());
+    let keys = open_keyring(&key_disk);
+    let log = open(&disk, &keys);
+    append(&log, A, 1..30);
+    keys.rotate(1).expect("key rotation should succeed");
+    let deadline = now() + TIMEOUT;
+    while !matches!(keys.retire_step().expect("retired"), RetirementProgress::Complete) {
+        assert!(now() < deadline, "the old key is still in use");
+        std::thread::yield_now();
+    }
 }
 
 #[test]

@@ -374,6 +374,22 @@ fn timers_fire_once_unless_canceled_or_reset() {
 }
 
 #[test]
+fn timers_beyond_the_limit_of_one_entry_fire_later() {
+    const TIMERS: u64 = 500;
+    let mut shard = TestShard::new(ShardConfig::default());
+    let set = |after_ms: u64| TimerUpdate {
+        name: after_ms.to_string().into(),
+        schedule: Some((after_ms, "due".into())),
+    };
+    let timers = (1..=TIMERS).map(set).collect();
+    apply_change(&mut shard, EntityChange { timers, ..change("x", 1) });
+    for _ in 0..TIMERS {
+        shard.apply(2 * TIMERS, vec![Command::Expire { limit: 1 }]);
+    }
+    assert_eq!(queries::counts(&shard.rows).unwrap().inbox_len, TIMERS);
+}
+
+#[test]
 fn fired_timer_is_withdrawn_if_it_is_canceled_or_reset_before_its_handler_runs() {
     let mut shard = TestShard::new(ShardConfig::default());
     let set = |name: &'static str, body: &'static str| TimerUpdate {

@@ -472,6 +472,18 @@ mod tests {
     }
 
     #[test]
+    fn every_entry_of_a_bucket_is_remembered_for_the_whole_window() {
+        let mut rows = MemoryRows::default();
+        let mut table = DedupTable::load(&rows, &config(), 0).unwrap();
+        for accepted_ms in [5_000, 9_000] {
+            insert(&mut table, &mut rows, accepted_ms);
+            let matches =
+                |age_ms| table.lookup(fingerprint(accepted_ms), accepted_ms + age_ms).len();
+            assert_eq!((matches(HOUR_MS - 1), matches(HOUR_MS)), (1, 0), "{accepted_ms}");
+        }
+    }
+
+    #[test]
     fn status_change_writes_only_a_small_row_and_survives_reload() {
         let mut rows = MemoryRows::default();
         let mut table = DedupTable::load(&rows, &config(), 0).unwrap();

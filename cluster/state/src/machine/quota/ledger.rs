@@ -294,6 +294,15 @@ mod tests {
     }
 
     #[test]
+    fn any_use_of_the_reserve_is_reported() {
+        let (rows, mut ledger) = (MemoryRows::default(), Ledger::default());
+        let mut small = charge(7, 10).unwrap();
+        small.payer.uses_reserve = true;
+        ledger.charge(&rows, Some(small)).unwrap();
+        assert!(!ledger.heavy_accounts().is_empty());
+    }
+
+    #[test]
     fn load_reads_all_heavy_accounts_across_pages() {
         let (mut rows, mut ledger) = (MemoryRows::default(), Ledger::default());
         for network in 0..=PAGE_ROWS as u64 {

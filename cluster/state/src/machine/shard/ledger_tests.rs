@@ -71,6 +71,20 @@ fn one_byte_chunk_is_charged_to_its_uploader_until_it_is_deleted() {
 }
 
 #[test]
+fn cost_of_a_message_includes_its_blob_without_a_receipt() {
+    assert!(with_blob(message(1, "a", "1", ""), 50, 70_000).cost() > 70_000);
+}
+
+#[test]
+fn deleting_a_small_row_does_not_make_a_large_write_free() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    apply(&mut shard, write_row(1, Some("x"), payer("a")));
+    let mut change = write_row(2, None, payer("a"));
+    change.rows.push(("large".into(), Some(vec![0; 9000].into())));
+    assert!(total_cost(&shard, &change) > 9000);
+}
+
+#[test]
 fn rows_of_one_change_are_charged_to_their_own_payers() {
     let mut shard = TestShard::new(ShardConfig::default());
     let (a, b) = (payer("a").unwrap(), payer("b").unwrap());

@@ -225,6 +225,16 @@ mod tests {
     }
 
     #[test]
+    fn rejected_notice_keeps_the_earlier_one() {
+        let mut bob = Recipient::new();
+        let block = ContactsChange::Set(fingerprint("mallory"), Some(ContactState::Blocked));
+        bob.change_contacts(block);
+        bob.notify("alice", "group", STRANGER);
+        bob.notify("mallory", "group", STRANGER);
+        assert!(matches!(&bob.pending()[..], [(_, sender, _)] if sender == "alice"));
+    }
+
+    #[test]
     fn notice_for_another_key_is_dropped() {
         let mut bob = Recipient::new();
         bob.notify_key(2, "alice", "group", SUBSCRIBED);
