@@ -16,17 +16,17 @@ export interface ReaderContext {
 }
 /** Decrypts an envelope with the keys in its header, which must match a saved contact's keys. */
 export declare function openEnvelope({ identity, ownContact, store }: ReaderContext, kind: Kind, deviceId: string, id: string, base64: string | undefined): Promise<{
-    envelope: Bytes;
-    from: {
-        relayUrl: string;
-        publicKey: Bytes;
-        signingKey: Bytes;
-        deviceId: string;
-    };
-    isContact: boolean;
     time: Bytes;
     sentAt: Date;
     content: Bytes;
+    envelope: Bytes;
+    from: {
+        publicKey: Bytes;
+        signingKey: Bytes;
+        deviceId: string;
+        relayUrl: string;
+    };
+    isContact: boolean;
 }>;
 /** The state of one stream of messages. */
 export declare class Reader {
