@@ -44,7 +44,7 @@ export interface Frame {
 export declare class Connection {
     #private;
     constructor(relay: Relay, scope: Scope, options: ConnectionOptions, onFrame: (f: Frame) => void);
-    /** Sends a frame. Returns `false` if there is no connection that can send. */
+    /** Sends a frame. Returns `false` if there is no authenticated connection. */
     send(frame: object): boolean;
     /** Stays connected until the scope is closed. Throws if a reconnect would not help. */
     run(): Promise<void>;

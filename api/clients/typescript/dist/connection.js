@@ -1,8 +1,8 @@
 // A connection on which the relay pushes frames. It reconnects until its scope is closed.
-import { certificateError, checkCertificate, isCertificateError } from "./certificate.js";
+import { checkCertificate, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { DEFAULT_HEARTBEAT_MS } from "./nodes.js";
-import { REQUEST_TIMEOUT_MS, isApiKeyRejected, isClientError, responseError, } from "./relay.js";
+import { REQUEST_TIMEOUT_MS, isApiKeyRejected, isClientError } from "./relay.js";
 import { backoffMs } from "./scope.js";
 /** A client with several URLs pings more often, because it has another node to move to. */
 const EARLY_PINGS_PER_HEARTBEAT = 3;
@@ -33,10 +33,10 @@ export class Connection {
         this.#options = options;
         this.#onFrame = onFrame;
     }
-    /** Sends a frame. Returns `false` if there is no connection that can send. */
+    /** Sends a frame. Returns `false` if there is no authenticated connection. */
     send(frame) {
-        this.#transport?.send?.(frame);
-        return this.#transport?.send !== undefined;
+        this.#transport?.send(frame);
+        return this.#transport !== undefined;
     }
     /** Stays connected until the scope is closed. Throws if a reconnect would not help. */
     async run() {
@@ -90,9 +90,8 @@ export class Connection {
             ping();
             setTimer(heartbeatMs * this.#replyIntervals, giveUp);
         };
-        const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
         let clockOffsetMs = 0;
-        const transport = open(url, apiKey, {
+        const transport = openWebSocket(url, apiKey, {
             onAuthenticated: (serverTime) => {
                 if (serverTime)
                     clockOffsetMs = serverTime * 1000 - Date.now();
@@ -185,7 +184,7 @@ function openWebSocket(url, token, listener) {
             listener.onEnd(error);
         }
     };
-    // Some versions of Node.js report a failed handshake without a `close` event.
+    // A failed handshake may be a certificate error, so ignore its `close` event and check.
     socket.onerror = () => {
         if (isAuthenticated)
             return listener.onEnd();
@@ -211,44 +210,4 @@ function closeError(code) {
     return code === 3003
         ? new HeliographError("device_banned", "The relay's operator has banned this device.")
         : new HeliographError("protocol_error", `The relay closed the WebSocket (code ${code}).`);
-}
-/** Receives the same frames as server-sent events. Node.js 20 has `fetch`, but no WebSocket. */
-function openEventStream(url, token, listener) {
-    const controller = new AbortController();
-    const { signal } = controller;
-    const lost = () => undefined;
-    const receive = async () => {
-        const headers = { Authorization: `Bearer ${token}` };
-        const init = { headers, redirect: "error", signal };
-        const response = await fetch(`${url}/api/v1/messages/stream`, init).catch((cause) => {
-            const error = certificateError(url, cause);
-            if (error)
-                throw error;
-        });
-        if (!response || signal.aborted)
-            return;
-        if (!response.ok) {
-            const body = await response.arrayBuffer().catch(lost);
-            throw responseError(response, new Uint8Array(body ?? new ArrayBuffer(0)));
-        }
-        listener.onTraffic();
-        listener.onAuthenticated();
-        const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-        let partialLine = "";
-        for (;;) {
-            const text = (await reader.read().catch(lost))?.value;
-            if (text === undefined || signal.aborted)
-                return;
-            listener.onTraffic();
-            const lines = text.split("\n");
-            lines[0] = partialLine + lines[0];
-            partialLine = lines.pop();
-            // The relay writes each frame on one line.
-            for (const line of lines)
-                if (line.startsWith("data:"))
-                    listener.onFrame(line.slice(5));
-        }
-    };
-    receive().then(() => listener.onEnd(), listener.onEnd);
-    return { close: () => controller.abort() };
 }

@@ -21,7 +21,7 @@ export async function deriveIdentity(deviceId, secret) {
         };
     }
     catch (cause) {
-        throw new HeliographError("unsupported", "WebCrypto with Ed25519 and X25519 is not available. Use Node.js 20 or later, or a current " +
+        throw new HeliographError("unsupported", "WebCrypto with Ed25519 and X25519 is not available. Use Node.js 26 or later, or a current " +
             "browser on a page that is served over HTTPS or from localhost.", { cause });
     }
 }

@@ -1,5 +1,5 @@
 import type { Scope } from "./scope.js";
-/** Longer than the 25 s between the keepalive comments of an event stream. */
+/** Shorter than the 60 s after which many proxies close an idle connection. */
 export declare const DEFAULT_HEARTBEAT_MS = 30000;
 /** The URLs that the app listed, in order of preference. */
 export declare class Nodes {

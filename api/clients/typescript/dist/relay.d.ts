@@ -67,5 +67,4 @@ export declare const isApiKeyRejected: (error: unknown) => boolean;
 /** A status 4xx is about the request or the client, so it is no reason to leave the node. */
 export declare const isClientError: (error: unknown) => boolean;
 export declare const closedError: () => HeliographError;
-export declare function responseError({ status, headers }: Response, body: Bytes): HeliographError;
 export {};

@@ -244,7 +244,7 @@ function parseJson(url, body) {
         throw unreachable(url, new Error("the response is not JSON"));
     }
 }
-export function responseError({ status, headers }, body) {
+function responseError({ status, headers }, body) {
     // A browser hides the status of a redirect, and reports 0.
     if (status < 400) {
         const message = "The server responded with a redirect. Pass the relay's final URL instead.";

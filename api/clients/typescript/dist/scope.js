@@ -1,8 +1,4 @@
-/**
- * A set of operations that are canceled together.
- *
- * An `AbortSignal` would do the same, but Node.js 20 warns if more than 10 requests share one.
- */
+/** A set of operations that are canceled together. */
 export class Scope {
     isClosed = false;
     #callbacks = new Set();

@@ -1,15 +1,9 @@
 // A connection on which the relay pushes frames. It reconnects until its scope is closed.
 
-import { certificateError, checkCertificate, isCertificateError } from "./certificate.js";
+import { checkCertificate, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { DEFAULT_HEARTBEAT_MS, type Nodes } from "./nodes.js";
-import {
-  REQUEST_TIMEOUT_MS,
-  type Relay,
-  isApiKeyRejected,
-  isClientError,
-  responseError,
-} from "./relay.js";
+import { REQUEST_TIMEOUT_MS, type Relay, isApiKeyRejected, isClientError } from "./relay.js";
 import { type Scope, backoffMs } from "./scope.js";
 
 /** A client with several URLs pings more often, because it has another node to move to. */
@@ -69,7 +63,7 @@ export interface Frame {
 
 /** The events of one attempt to connect. */
 interface Listener {
-  /** `serverTime` is the relay's time in Unix seconds, if the transport reports it. */
+  /** `serverTime` is the relay's time in Unix seconds. */
   onAuthenticated(serverTime?: number): void;
   onTraffic(): void;
   onFrame(json: string): void;
@@ -78,8 +72,7 @@ interface Listener {
 }
 
 interface Transport {
-  /** Missing if the transport can only receive. */
-  send?(frame: object): void;
+  send(frame: object): void;
   close(): void;
 }
 
@@ -103,10 +96,10 @@ export class Connection {
     this.#onFrame = onFrame;
   }
 
-  /** Sends a frame. Returns `false` if there is no connection that can send. */
+  /** Sends a frame. Returns `false` if there is no authenticated connection. */
   send(frame: object): boolean {
-    this.#transport?.send?.(frame);
-    return this.#transport?.send !== undefined;
+    this.#transport?.send(frame);
+    return this.#transport !== undefined;
   }
 
   /** Stays connected until the scope is closed. Throws if a reconnect would not help. */
@@ -160,9 +153,8 @@ export class Connection {
       ping();
       setTimer(heartbeatMs * this.#replyIntervals, giveUp);
     };
-    const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
     let clockOffsetMs = 0;
-    const transport: Transport = open(url, apiKey, {
+    const transport: Transport = openWebSocket(url, apiKey, {
       onAuthenticated: (serverTime) => {
         if (serverTime) clockOffsetMs = serverTime * 1000 - Date.now();
         this.#transport = transport;
@@ -255,7 +247,7 @@ function openWebSocket(url: string, token: string, listener: Listener): Transpor
       listener.onEnd(error);
     }
   };
-  // Some versions of Node.js report a failed handshake without a `close` event.
+  // A failed handshake may be a certificate error, so ignore its `close` event and check.
   socket.onerror = () => {
     if (isAuthenticated) return listener.onEnd();
     socket.onerror = socket.onclose = null;
@@ -280,40 +272,4 @@ function closeError(code: number): HeliographError | undefined {
   return code === 3003
     ? new HeliographError("device_banned", "The relay's operator has banned this device.")
     : new HeliographError("protocol_error", `The relay closed the WebSocket (code ${code}).`);
-}
-
-/** Receives the same frames as server-sent events. Node.js 20 has `fetch`, but no WebSocket. */
-function openEventStream(url: string, token: string, listener: Listener): Transport {
-  const controller = new AbortController();
-  const { signal } = controller;
-  const lost = () => undefined;
-  const receive = async () => {
-    const headers = { Authorization: `Bearer ${token}` };
-    const init = { headers, redirect: "error", signal } as const;
-    const response = await fetch(`${url}/api/v1/messages/stream`, init).catch((cause) => {
-      const error = certificateError(url, cause);
-      if (error) throw error;
-    });
-    if (!response || signal.aborted) return;
-    if (!response.ok) {
-      const body = await response.arrayBuffer().catch(lost);
-      throw responseError(response, new Uint8Array(body ?? new ArrayBuffer(0)));
-    }
-    listener.onTraffic();
-    listener.onAuthenticated();
-    const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
-    let partialLine = "";
-    for (;;) {
-      const text = (await reader.read().catch(lost))?.value;
-      if (text === undefined || signal.aborted) return;
-      listener.onTraffic();
-      const lines = text.split("\n");
-      lines[0] = partialLine + lines[0];
-      partialLine = lines.pop()!;
-      // The relay writes each frame on one line.
-      for (const line of lines) if (line.startsWith("data:")) listener.onFrame(line.slice(5));
-    }
-  };
-  receive().then(() => listener.onEnd(), listener.onEnd);
-  return { close: () => controller.abort() };
 }

@@ -2,7 +2,7 @@
 
 import type { Scope } from "./scope.js";
 
-/** Longer than the 25 s between the keepalive comments of an event stream. */
+/** Shorter than the 60 s after which many proxies close an idle connection. */
 export const DEFAULT_HEARTBEAT_MS = 30_000;
 /** The wait before the first check of a node. Even across regions, a response takes less time. */
 const CHECK_STEP_MS = 1000;

@@ -299,7 +299,7 @@ function parseJson<T>(url: string, body: Bytes): T {
   }
 }
 
-export function responseError({ status, headers }: Response, body: Bytes): HeliographError {
+function responseError({ status, headers }: Response, body: Bytes): HeliographError {
   // A browser hides the status of a redirect, and reports 0.
   if (status < 400) {
     const message = "The server responded with a redirect. Pass the relay's final URL instead.";

@@ -1,7 +1,4 @@
 // Tests the client against a scripted relay. The conformance suite covers a real cluster.
-//
-// `npm test` runs this file twice. On Node.js 20, the first run uses server-sent events and the
-// second run uses WebSocket.
 
 import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
@@ -12,7 +9,6 @@ import { Client, MemoryStore } from "heliograph-client";
 import { startRelay } from "./relay.js";
 
 const options = { timeout: 20_000 };
-const hasWebSocket = typeof WebSocket !== "undefined";
 
 async function setUp(t, clientOptions) {
   const relay = await startRelay(t);
@@ -132,40 +128,35 @@ test("closing the client ends its stream and its requests", options, async (t) =
   assert.equal((await next).done, true);
 });
 
-test(
-  "signals arrive in order, and forged and replayed signals are dropped",
-  { ...options, skip: !hasWebSocket },
-  async (t) => {
-    const events = new EventEmitter();
-    const signals = [];
-    const { relay, alice, bob, frame } = await setUp(t, {
-      onConnectionChange: () => events.emit("connected"),
-      onSignal: (sender, bytes) =>
-        events.emit(`signal ${signals.push(`${sender} ${bytes.length}`)}`),
-    });
-    const message = await frame(1, "not a signal");
-    assert.equal(await alice.sendSignal("bob", "offline"), false);
-    let stream;
-    for (const client of [alice, bob]) {
-      void client.messages().next();
-      (stream = await relay.nextStream()).accept();
-      await once(events, "connected");
-    }
-    relay.on("frame", (frame) => {
-      stream.send({ ...message, type: "video_signal", signal_id: message.message_id });
-      stream.send({ ...frame, sender_id: "alice", signal_id: "forged" });
-      stream.send({ ...frame, sender_id: "alice" });
-      stream.send({ ...frame, sender_id: "alice" });
-    });
-    for (const length of [100_000, 1]) void alice.sendSignal("bob", new Uint8Array(length));
-    await once(events, "signal 2");
-    assert.deepEqual(signals, ["alice 100000", "alice 1"]);
-  },
-);
+test("signals arrive in order, and forged and replayed signals are dropped", options, async (t) => {
+  const events = new EventEmitter();
+  const signals = [];
+  const { relay, alice, bob, frame } = await setUp(t, {
+    onConnectionChange: () => events.emit("connected"),
+    onSignal: (sender, bytes) => events.emit(`signal ${signals.push(`${sender} ${bytes.length}`)}`),
+  });
+  const message = await frame(1, "not a signal");
+  assert.equal(await alice.sendSignal("bob", "offline"), false);
+  let stream;
+  for (const client of [alice, bob]) {
+    void client.messages().next();
+    (stream = await relay.nextStream()).accept();
+    await once(events, "connected");
+  }
+  relay.on("frame", (frame) => {
+    stream.send({ ...message, type: "video_signal", signal_id: message.message_id });
+    stream.send({ ...frame, sender_id: "alice", signal_id: "forged" });
+    stream.send({ ...frame, sender_id: "alice" });
+    stream.send({ ...frame, sender_id: "alice" });
+  });
+  for (const length of [100_000, 1]) void alice.sendSignal("bob", new Uint8Array(length));
+  await once(events, "signal 2");
+  assert.deepEqual(signals, ["alice 100000", "alice 1"]);
+});
 
 test(
   "offer is marked for the relay, and is dropped once the relay's clock passes its expiry",
-  { ...options, skip: !hasWebSocket },
+  options,
   async (t) => {
     const events = new EventEmitter();
     const { relay, alice, bob } = await setUp(t, {

@@ -26,7 +26,6 @@ async function setUp(t) {
     relay.mailbox.map((frame, seq) => JSON.stringify({ priority: "normal", seq, ...frame }));
   const server = createServer(async (request, response) => {
     const name = request.url.split("?")[0].split("/").at(-1);
-    if (name === "stream") return frames().forEach((frame) => response.write(`data:${frame}\n\n`));
     if (name in relay.files) return response.end(relay.files[name]);
     const body = request.method === "GET" ? undefined : await json(request);
     relay.requests.push({ name, body });

@@ -22,10 +22,6 @@ async function startNode(t) {
     if (path === "messages/send") node.sends.push(body);
     if (path === "gateway/status") node.probes.push(request.headers);
     if (node.state === "silent" || (node.state === "isolated" && path !== "gateway/status")) return;
-    if (path === "messages/stream") {
-      const keepalive = setInterval(() => node.state === "silent" || response.write(":\n\n"), 100);
-      return response.on("close", () => clearInterval(keepalive));
-    }
     const [status, headers] = (await node.respond(path)) ?? [200];
     const health = node.state === "online" ? "online" : "degraded";
     const result = { status: health, text: "127.0.0.1\nme\n00", challenge: "00", api_key: "key" };

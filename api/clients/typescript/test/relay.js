@@ -12,21 +12,6 @@ export async function startRelay(t) {
   const server = createServer(async (request, response) => {
     const path = request.url.split("?")[0].replace("/api/v1/", "");
     const body = request.method === "POST" ? await json(request) : undefined;
-    if (path === "messages/stream") {
-      const send = (frame) => {
-        // Split the event, as a network may do.
-        const event = `:\n\nid: 1\ndata: ${JSON.stringify(frame)}\n\n`;
-        for (const part of [event.slice(0, 30), event.slice(30)]) response.write(part);
-      };
-      return relay.emit("stream", {
-        token: request.headers.authorization.replace("Bearer ", ""),
-        accept: () => response.flushHeaders(),
-        rejectKey: () => response.writeHead(401).end('{"code":"token_invalid"}'),
-        ban: () => response.writeHead(403).end('{"code":"device_banned"}'),
-        drop: () => response.destroy(),
-        send,
-      });
-    }
     relay.requests.push({ path, body });
     const standard = {
       "auth/challenge": () => ({ text: "127.0.0.1\ndevice\n00", challenge: "00" }),
