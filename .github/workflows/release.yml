@@ -204,8 +204,7 @@ jobs:
     steps:
       - uses: actions/setup-node@v5
         with:
-          # Trusted publishing needs npm 11.5.1 or later, which Node.js 22 does not include.
-          node-version: 24
+          node-version: 26
       - uses: actions/download-artifact@v5
         with:
           name: sdks-amd64

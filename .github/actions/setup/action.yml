@@ -11,7 +11,7 @@ runs:
         rustup target add wasm32-unknown-unknown
     - uses: actions/setup-node@v5
       with:
-        node-version: 22
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
