@@ -123,18 +123,14 @@ fn target_directory(directory: &Path) -> Option<&Path> {
     directory.parent().filter(|_| directory.join(".cargo-lock").is_file())
 }
 
-/// Returns the directory of this executable, or the parent of `deps` or `examples`. In a build this
-/// is, for example, `target/debug`.
+/// Returns the directory of this executable. For a test executable, which Cargo keeps in a
+/// subdirectory, returns the directory of its profile, such as `target/debug`.
 fn executable_directory() -> Result<PathBuf> {
     let current_exe =
         std::env::current_exe().context("cannot find the path of the current executable")?;
-    let mut directory =
-        current_exe.parent().context("the executable's path has no parent directory")?;
-    if directory.ends_with("deps") || directory.ends_with("examples") {
-        directory =
-            directory.parent().context("the `deps` or `examples` directory has no parent")?;
-    }
-    Ok(directory.to_owned())
+    let own = current_exe.parent().context("the executable's path has no parent directory")?;
+    let profile = own.ancestors().find(|directory| target_directory(directory).is_some());
+    Ok(profile.unwrap_or(own).to_owned())
 }
 
 #[cfg(test)]
@@ -155,7 +151,6 @@ mod tests {
     #[test]
     fn binary_outside_target_directory_is_used_without_building() {
         let directory = executable_directory().unwrap();
-        assert!(directory.join("deps").is_dir(), "{}", directory.display());
         assert!(target_directory(&directory).is_some(), "{}", directory.display());
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(target_directory(dir.path()), None);

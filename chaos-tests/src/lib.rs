@@ -70,3 +70,6 @@ mod text;
 pub mod timeline;
 pub mod wire;
 pub mod workload;
+
+#[cfg(feature = "workspace-hack")]
+use heliograph_workspace_hack as _;

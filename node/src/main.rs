@@ -38,6 +38,8 @@ mod telemetry;
 use std::process::ExitCode;
 
 use heliograph_cli::{clock, console::outln, exit, fs_util, private_ca, signals};
+#[cfg(feature = "workspace-hack")]
+use heliograph_workspace_hack as _;
 
 use crate::{
     cli::{Command, dev::DevArgs},

@@ -161,13 +161,13 @@ fn restore_stale_page(
     let mut stale = Vec::new();
     for (path, old) in &snapshot.files {
         let Ok(current) = fs::read(path) else { continue };
-        let chunks = old.chunks_exact(CHUNK_BYTES).zip(current.chunks_exact(CHUNK_BYTES));
+        let chunks = old.as_chunks::<CHUNK_BYTES>().0.iter().zip(current.as_chunks().0);
         let changed = chunks.enumerate().filter(|(_, (old, current))| old != current);
         stale.extend(changed.map(|(index, (old, _))| (path, (index * CHUNK_BYTES) as u64, old)));
     }
     let Some((path, offset, old)) = stale.choose(rng) else { return Ok(None) };
     let file = fs::File::options().write(true).open(path)?;
-    file.write_all_at(old, *offset)?;
+    file.write_all_at(*old, *offset)?;
     file.sync_all()?;
     Ok(Some(((*path).clone(), *offset)))
 }

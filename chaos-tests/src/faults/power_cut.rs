@@ -137,7 +137,7 @@ impl Journal {
         let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut journal = Self::default();
         let mut inodes = BTreeMap::new();
-        for record in bytes.chunks_exact(RECORD_BYTES) {
+        for record in bytes.as_chunks::<RECORD_BYTES>().0 {
             let field = |index: usize| {
                 let bytes =
                     record[8 * index..8 * index + 8].try_into().expect("the slice is 8 bytes long");

@@ -119,7 +119,7 @@ fn source_ip(index: usize) -> IpAddr {
 }
 
 async fn run_client(nodes: Vec<SocketAddr>, index: usize, device: Device, counters: Arc<Counters>) {
-    for attempt in index.. {
+    for attempt in index..usize::MAX {
         let node = nodes[attempt % nodes.len()];
         let dial = DialOptions {
             source: Some(source_ip(index)),

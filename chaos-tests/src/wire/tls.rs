@@ -15,7 +15,6 @@ use tokio_rustls::{
     rustls::{
         ClientConfig, RootCertStore,
         client::Resumption,
-        crypto::ring,
         pki_types::{CertificateDer, ServerName, pem::PemObject as _},
     },
 };
@@ -52,7 +51,7 @@ impl TlsMode {
         for certificate in CertificateDer::pem_slice_iter(pem) {
             roots.add(certificate?)?;
         }
-        let provider = Arc::new(ring::default_provider());
+        let provider = heliograph_tls::provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

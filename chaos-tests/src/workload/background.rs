@@ -63,7 +63,7 @@ impl LiveStream {
     /// Sends frames until canceled, switching to the next node after an error.
     pub(super) async fn run_sender(self) {
         let mut count = 0;
-        for node_index in self.process as usize.. {
+        for node_index in self.process as usize..usize::MAX {
             let _result: Result<(), WireError> = self.send_via(node_index, &mut count).await;
             sleep(RECONNECT_BACKOFF).await;
         }
@@ -100,7 +100,7 @@ impl LiveStream {
 
     /// Receives frames until canceled, switching to the next node after an error or timeout.
     pub(super) async fn run_receiver(self) {
-        for node_index in 1 + self.process as usize.. {
+        for node_index in 1 + self.process as usize..usize::MAX {
             let _result: Result<(), WireError> = self.receive_via(node_index).await;
             sleep(RECONNECT_BACKOFF).await;
         }
@@ -145,7 +145,7 @@ pub(super) struct RegistrationWorkload {
 impl RegistrationWorkload {
     /// Registers devices until canceled.
     pub(super) async fn run(self) {
-        for number in 0u32.. {
+        for number in 0..u32::MAX {
             self.register(number).await;
             sleep(self.interval).await;
         }
@@ -203,7 +203,7 @@ impl ExchangeWorkload {
     /// Runs exchanges until canceled.
     pub(super) async fn run(self) {
         let author = SecretKey::new(&rand::random());
-        for number in 0usize.. {
+        for number in 0..usize::MAX {
             for protocol in SoakTraffic::ALL {
                 let exchange = async {
                     match protocol {

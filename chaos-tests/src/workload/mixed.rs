@@ -225,8 +225,8 @@ impl Workload {
     async fn start_background(&mut self) -> Result<()> {
         let (nodes, generator) = (self.nodes.clone(), self.driver.generator().clone());
         let recorder = self.driver.recorder().clone();
-        for pair in self.register(2 * self.config.streams).await?.chunks_exact(2) {
-            let ((sender, from), (recipient, to)) = (pair[0].clone(), pair[1].clone());
+        for pair in self.register(2 * self.config.streams).await?.as_chunks().0 {
+            let [(sender, from), (recipient, to)] = pair.clone();
             let (process, mailbox) = (sender + 1, MailboxNumber(recipient));
             let (nodes, generator, recorder) = (nodes.clone(), generator.clone(), recorder.clone());
             let stream = LiveStream { process, mailbox, from, to, nodes, generator, recorder };

@@ -278,7 +278,7 @@ impl Config {
             allow_log_reversion: Some(false),
             // Keep the replication backoff short. When an unreachable follower returns, the leader
             // may need it for a quorum at once.
-            backoff: "20ms 40ms 80ms ..160ms".to_owned(),
+            backoff: Some("20ms 40ms 80ms ..160ms".to_owned()),
             ..openraft::Config::default()
         };
         Arc::new(config.validate().expect("Config::validate checked the timings"))

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 /// openraft's timer deadlines are rounded up to a multiple of this duration.
 ///
-/// openraft runs a timer for each group 10 times per second, at different moments. Without
-/// rounding, an idle node with 16 groups would wake 160 times per second. 250 ms is half of
+/// openraft runs separate timers for each group. Without rounding, an idle node would wake and send
+/// packets at a different moment for each of them. 250 ms is half of
 /// [`MIN_HEARTBEAT_INTERVAL`], so all groups send their heartbeats at one of two moments per
 /// interval and share packets and system calls.
 pub(crate) const TIMER_GRANULARITY: Duration = Duration::from_millis(250);

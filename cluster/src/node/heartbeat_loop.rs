@@ -18,7 +18,7 @@ pub(super) async fn run(node: Arc<Components>) {
     let Components { membership, replicas, health, heartbeats, elections, .. } = &*node;
     let mut leaderless = BTreeSet::new();
     sleep(HEARTBEAT_INTERVAL).await;
-    for tick in 1_u64.. {
+    for tick in 1..u64::MAX {
         // Start the timer first, so that the work does not lengthen the interval.
         let next_tick = sleep(HEARTBEAT_INTERVAL);
         node.fail_safe.check_stores();

@@ -110,7 +110,7 @@ impl ::metrics::Recorder for ErrorCounter {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         match key.name() == metrics::PROTOCOL_ERRORS_TOTAL {
-            true => Counter::from_arc(Arc::clone(&self.0)),
+            true => Counter::from_arc(self.0.clone()),
             false => Counter::noop(),
         }
     }

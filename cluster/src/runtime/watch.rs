@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
+use parking_lot::{MappedRecursiveRwLockReadGuard, RecursiveRwLock, RecursiveRwLockReadGuard};
 use tokio::{sync::Notify, task::coop};
 
 /// Error returned when all senders of a watch channel have been dropped.
@@ -32,7 +32,8 @@ struct State<T> {
 
 #[derive(Debug)]
 struct Shared<T> {
-    state: RwLock<State<T>>,
+    /// With a fair lock, a nested borrow would deadlock behind a waiting writer.
+    state: RecursiveRwLock<State<T>>,
     receivers: AtomicUsize,
     changed: Notify,
 }
@@ -52,7 +53,7 @@ pub struct Receiver<T> {
 }
 
 /// A read guard for the watched value. It blocks senders, so never hold it across an `.await`.
-pub struct Ref<'a, T>(MappedRwLockReadGuard<'a, T>);
+pub struct Ref<'a, T>(MappedRecursiveRwLockReadGuard<'a, T>);
 
 impl<T> Deref for Ref<'_, T> {
     type Target = T;
@@ -63,17 +64,15 @@ impl<T> Deref for Ref<'_, T> {
 }
 
 impl<T> Shared<T> {
-    /// Borrows the value with a recursive read lock. With a fair lock, a nested borrow would
-    /// deadlock behind a waiting writer.
     fn value(&self) -> Ref<'_, T> {
-        Ref(RwLockReadGuard::map(self.state.read_recursive(), |state| &state.value))
+        Ref(RecursiveRwLockReadGuard::map(self.state.read(), |state| &state.value))
     }
 }
 
 impl<T> Sender<T> {
     /// Creates a watch channel with an initial value.
     pub fn new(value: T) -> Self {
-        let state = RwLock::new(State { value, version: 0, senders: 1 });
+        let state = RecursiveRwLock::new(State { value, version: 0, senders: 1 });
         let receivers = AtomicUsize::new(0);
         Self { shared: Arc::new(Shared { state, receivers, changed: Notify::new() }) }
     }
@@ -81,7 +80,7 @@ impl<T> Sender<T> {
     /// Creates a receiver that treats the current value as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         self.shared.receivers.fetch_add(1, Ordering::Relaxed);
-        let seen_version = self.shared.state.read_recursive().version;
+        let seen_version = self.shared.state.read().version;
         Receiver { shared: Arc::clone(&self.shared), seen_version }
     }
 
@@ -158,9 +157,9 @@ impl<T> Receiver<T> {
 
     /// Borrows the current value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
-        let state = self.shared.state.read_recursive();
+        let state = self.shared.state.read();
         self.seen_version = state.version;
-        Ref(RwLockReadGuard::map(state, |state| &state.value))
+        Ref(RecursiveRwLockReadGuard::map(state, |state| &state.value))
     }
 
     /// Waits for an unseen change and marks it as seen. This method is cancel safe.
@@ -173,7 +172,7 @@ impl<T> Receiver<T> {
             // between.
             let changed = self.shared.changed.notified();
             {
-                let state = self.shared.state.read_recursive();
+                let state = self.shared.state.read();
                 if state.version != self.seen_version {
                     self.seen_version = state.version;
                     return Ok(());
@@ -253,11 +252,16 @@ mod tests {
         std::thread::spawn(move || {
             let first_borrow = reader.borrow();
             let writer = Arc::clone(&reader);
-            std::thread::spawn(move || writer.send_replace(2));
-            // Wait until the writer thread is waiting for the lock. From that moment, `try_read`
-            // fails.
-            while reader.shared.state.try_read().is_some() {
+            let (started_tx, started_rx) = std::sync::mpsc::channel();
+            std::thread::spawn(move || {
+                started_tx.send(()).unwrap();
+                writer.send_replace(2)
+            });
+            started_rx.recv().unwrap();
+            // A reader cannot observe when the writer begins to wait, so it borrows many times.
+            for _ in 0..1_000 {
                 std::thread::yield_now();
+                drop(reader.borrow());
             }
             result_tx.send((*first_borrow, *reader.borrow())).unwrap();
         });

@@ -47,6 +47,8 @@ fn sim_draining_node_gives_up_leaderships_permanently() {
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         cluster.node(0).drain(Duration::from_secs(5)).await;
+        // A follower that was not needed for the majority learns of the new leader a little later.
+        tokio::time::sleep(Duration::from_millis(50)).await;
         let relay = cluster.relay(0);
         for round in 0..2 {
             let led = cluster.count_led_by(NodeId(1));

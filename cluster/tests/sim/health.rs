@@ -208,6 +208,8 @@ fn sim_slow_sync_shows_in_status_without_failing_readiness() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
         world.wait_for_status(0, is_healthy).await;
+        // Let the cluster commit its first entries. A replica that lacks one for 3 s is lagging.
+        sleep(Duration::from_secs(2)).await;
         world.stall_disk(1, Duration::from_secs(4));
         let status = world.status(0).await;
         assert!(status.reasons[0].contains("a disk sync has not returned yet"), "{status:?}");

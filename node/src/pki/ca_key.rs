@@ -6,7 +6,6 @@
 use rcgen::{Error, PublicKeyData, SignatureAlgorithm, SigningKey};
 use rustls::{
     SignatureScheme,
-    crypto::ring::default_provider,
     sign::{CertifiedKey, Signer},
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
@@ -41,7 +40,7 @@ impl CaKey {
         let public_key = parsed.public_key().subject_public_key.data.to_vec();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| Error::CouldNotParseKeyPair)?;
-        let certified = CertifiedKey::from_der(vec![der.clone()], key, &default_provider())
+        let certified = CertifiedKey::from_der(vec![der.clone()], key, &heliograph_tls::provider())
             .map_err(|error| {
                 Error::X509(format!("the key is unsupported or not the CA's: {error}"))
             })?;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_transport::quic::MAX_INTERMEDIATES;
-use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
+use rustls::{RootCertStore, server::WebPkiClientVerifier};
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
@@ -87,7 +87,7 @@ fn is_trusted_at(certificate: &[u8], roots: &[u8], unix_secs: u64) -> bool {
         }
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::new(store),
-            Arc::new(default_provider()),
+            heliograph_tls::provider(),
         );
         let chain = CertificateDer::pem_slice_iter(certificate).take(1 + MAX_INTERMEDIATES);
         let chain: Vec<_> = chain.collect::<Result<_, _>>().ok()?;

@@ -121,7 +121,7 @@ fn client_config(tls: &Path, versions: &[&'static SupportedProtocolVersion]) -> 
     for root in CertificateDer::pem_file_iter(tls.join("client-ca.crt")).unwrap() {
         roots.add(root.unwrap()).unwrap();
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let config = ClientConfig::builder_with_provider(provider);
     let config = config.with_protocol_versions(versions).unwrap();
     Arc::new(config.with_root_certificates(roots).with_no_client_auth())

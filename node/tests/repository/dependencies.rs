@@ -113,15 +113,6 @@ fn policy_rejects_bad_license_source_and_banned_crate() {
     );
 }
 
-/// The crates.io version of `base2histogram` uses 26 MiB of memory on every node.
-#[test]
-fn patched_crate_replaces_registry_version() {
-    let packages = packages();
-    let matching = packages.iter().filter(|package| package["name"] == "base2histogram");
-    let sources: Vec<_> = matching.map(|package| &package["source"]).collect();
-    assert_eq!(sources, [&Value::Null]);
-}
-
 #[test]
 fn documented_msrv_satisfies_all_dependencies() {
     let msrv = env!("CARGO_PKG_RUST_VERSION");

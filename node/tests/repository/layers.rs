@@ -24,14 +24,14 @@ const TEST_KITS: [&str; 2] = ["heliograph-testkit", "heliograph-http-testkit"];
 /// The workspace crates that each crate may depend on. `chaos-tests` drives the binary through the
 /// typed client, and uses `cluster` for simulation.
 pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    // This crate patches a dependency of openraft. No workspace crate uses it directly.
-    ("base2histogram", &[]),
     // This crate has no code. It unifies dependency features in development builds.
     ("heliograph-workspace-hack", &[]),
     // Any crate may use this crate to spawn its tasks.
     ("heliograph-tasks", &[]),
     // Any crate may use this crate for its bounded tables.
     ("heliograph-cache", &[]),
+    // Any crate may use this crate to configure TLS.
+    ("heliograph-tls", &[]),
     // Any crate may use this crate to sign with an X25519 key.
     ("heliograph-xeddsa", &[]),
     ("heliograph-platform", &[]),
@@ -294,6 +294,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
                 "heliograph-workspace-hack",
                 "heliograph-tasks",
                 "heliograph-cache",
+                "heliograph-tls",
                 "heliograph-xeddsa",
             ];
             if dependency == package || shared.contains(&&**dependency) {

@@ -33,7 +33,7 @@ impl Visit<'_> for Collector<'_> {
     }
 
     fn visit_item_impl(&mut self, block: &ItemImpl) {
-        if block.trait_.as_ref().is_some_and(|(_, path, _)| name(path) == "Row") {
+        if block.trait_.as_ref().is_some_and(|(path, _)| name(path) == "Row") {
             let Type::Path(row) = &*block.self_ty else { panic!("a row type should have a name") };
             let policy = block.items.iter().find_map(|item| match item {
                 ImplItem::Const(constant) if constant.ident == "POLICY" => Some(&constant.expr),

@@ -68,9 +68,9 @@ impl Digest {
 fn hash(key: &[u8], value: &[u8]) -> u128 {
     // Prefix the key's length so that different rows never produce the same hash input.
     let length = (key.len() as u32).to_be_bytes();
-    let mut row = SmallVec::<[u8; MAX_ONE_SHOT_HASH_BYTES]>::new();
+    let mut row = SmallVec::<u8, MAX_ONE_SHOT_HASH_BYTES>::new();
     let hash = if length.len() + key.len() + value.len() <= MAX_ONE_SHOT_HASH_BYTES {
-        [&length, key, value].into_iter().for_each(|part| row.extend_from_slice(part));
+        [&length, key, value].into_iter().for_each(|part| row.extend_from_slice_copy(part));
         blake3::keyed_hash(HASH_KEY, &row)
     } else {
         blake3::Hasher::new_keyed(HASH_KEY).update(&length).update(key).update(value).finalize()

@@ -85,10 +85,10 @@ pub(super) fn decode_value(
 
 /// Builds the associated data for a row. Almost all keys are short enough to avoid a heap
 /// allocation.
-fn associated_data(key_id: u32, key: &[u8]) -> SmallVec<[u8; 64]> {
+fn associated_data(key_id: u32, key: &[u8]) -> SmallVec<u8, 64> {
     let mut associated_data = SmallVec::with_capacity(TAG.len() + KEY_ID_BYTES + key.len());
     for part in [&TAG[..], &key_id.to_le_bytes(), key] {
-        associated_data.extend_from_slice(part);
+        associated_data.extend_from_slice_copy(part);
     }
     associated_data
 }

@@ -61,7 +61,7 @@ fn child_process() {
             let _ = permit_tx.send(());
         })
     };
-    for iteration in 0u64.. {
+    for iteration in 0..u64::MAX {
         permit_rx.recv_timeout(TIMEOUT).expect("writes should complete before the timeout");
         let group = GroupId((iteration % u64::from(GROUPS)) as u32);
         let last = log.group(group).last.map_or(0, |last| last.index);

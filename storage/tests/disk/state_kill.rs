@@ -77,7 +77,7 @@ fn child_process() {
     };
     let (store, snapshots) = open(Path::new(&dir));
     let states = GROUPS.map(|group| GroupState::open(store.clone(), group).unwrap());
-    for checkpoint in 0_u64.. {
+    for checkpoint in 0..u64::MAX {
         for state in &states {
             let first = decode(state.applied()) + 1;
             let last = first + CHECKPOINT_ENTRIES - 1;

@@ -11,7 +11,6 @@ use quinn::{
 use rustls::{
     RootCertStore,
     client::{Resumption, WebPkiServerVerifier},
-    crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     version::TLS13,
 };
@@ -144,14 +143,13 @@ fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, BindError> {
     Ok(Arc::new(roots))
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 fn server_crypto(identity: &Identity) -> Result<rustls::ServerConfig, BindError> {
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(root_store(identity)?, provider()).build()?;
-    let mut config = rustls::ServerConfig::builder_with_provider(provider())
+    let verifier = WebPkiClientVerifier::builder_with_provider(
+        root_store(identity)?,
+        heliograph_tls::provider(),
+    )
+    .build()?;
+    let mut config = rustls::ServerConfig::builder_with_provider(heliograph_tls::provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(ClientVerifier(verifier)))
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
@@ -166,9 +164,12 @@ fn client_crypto(
     identity: &Identity,
     any_node_of: Option<[u8; 16]>,
 ) -> Result<rustls::ClientConfig, BindError> {
-    let inner =
-        WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider()).build()?;
-    let mut config = rustls::ClientConfig::builder_with_provider(provider())
+    let inner = WebPkiServerVerifier::builder_with_provider(
+        root_store(identity)?,
+        heliograph_tls::provider(),
+    )
+    .build()?;
+    let mut config = rustls::ClientConfig::builder_with_provider(heliograph_tls::provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ServerVerifier { inner, any_node_of }))

@@ -114,7 +114,7 @@ impl ClientCertVerifier for ClientVerifier {
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-    use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
+    use rustls::{RootCertStore, server::WebPkiClientVerifier};
 
     use super::*;
 
@@ -133,7 +133,7 @@ mod tests {
         let leaf = leaf.signed_by(&key(), &issuer).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(root.der().clone()).unwrap();
-        let (roots, provider) = (Arc::new(roots), Arc::new(default_provider()));
+        let (roots, provider) = (Arc::new(roots), heliograph_tls::provider());
         let inner = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
         let server = ServerVerifier { inner: inner.build().unwrap(), any_node_of: None };
         let inner = WebPkiClientVerifier::builder_with_provider(roots, provider);

@@ -42,7 +42,7 @@ use heliograph_mosaic_wire::{
     self_signed_cert,
 };
 use quinn::{Endpoint, TransportConfig, VarInt, crypto::rustls::QuicClientConfig};
-use rustls::{ClientConfig, crypto::ring::default_provider, version::TLS13};
+use rustls::{ClientConfig, version::TLS13};
 use rustls_pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -182,7 +182,7 @@ impl MosaicConnection {
 }
 
 fn tls_config(server_key: PublicKey, client_key: Option<&SecretKey>) -> ClientConfig {
-    let provider = Arc::new(default_provider());
+    let provider = heliograph_tls::provider();
     let verifier = PinnedKeyVerifier(server_key, provider.signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])

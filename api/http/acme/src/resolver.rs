@@ -9,7 +9,7 @@ use heliograph_server::ALPN_ACME_TLS;
 use parking_lot::RwLock;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::{
-    crypto::ring::{default_provider, sign::any_supported_type},
+    crypto::ring::sign::any_supported_type,
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
@@ -77,7 +77,7 @@ fn load_certified_key(row: &CertificateRow) -> Result<CertifiedKey, AcmeError> {
     let chain = CertificateDer::pem_slice_iter(row.chain.as_bytes()).collect::<Result<_, _>>();
     let key = PrivateKeyDer::from_pem_slice(row.key.as_bytes());
     let (Ok(chain), Ok(key)) = (chain, key) else { return Err(AcmeError::Malformed) };
-    Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
+    Ok(CertifiedKey::from_der(chain, key, &heliograph_tls::provider())?)
 }
 
 /// Generates the self-signed certificate for a TLS-ALPN-01 challenge.

@@ -24,7 +24,7 @@ use hyper_util::{
     },
     rt::TokioIo,
 };
-use rustls::{RootCertStore, client::Resumption, crypto::ring::default_provider};
+use rustls::{RootCertStore, client::Resumption};
 use tokio::{
     io::{AsyncReadExt as _, Take},
     net::TcpStream,
@@ -254,9 +254,9 @@ pub(crate) fn add_tls<C>(
     roots: RootCertStore,
     resumes_sessions: bool,
 ) -> HttpsConnector<C> {
-    let provider = default_provider();
+    let provider = heliograph_tls::provider();
     let verifier = Verifier { roots, algorithms: provider.signature_verification_algorithms };
-    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+    let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("the ring provider supports the default TLS versions")
         .dangerous()

@@ -124,7 +124,8 @@ impl Proxies {
 impl Rule {
     fn new(source: &'static str, url: &str, no_proxy: &str) -> Self {
         let proxy = parse_url(url);
-        let matcher = proxy.as_ref().map(|_| Matcher::builder().all(url).no(no_proxy).build());
+        let matcher =
+            proxy.as_ref().map(|_| Matcher::builder().all(url).no(no_proxy).build_lossy());
         Self { source, address: proxy.as_ref().and_then(http_address), matcher }
     }
 }
@@ -137,7 +138,8 @@ fn parse_url(url: &str) -> Option<Uri> {
     if url.matches('@').count() != usize::from(authority.as_str().contains('@')) {
         return None;
     }
-    let proxy = Matcher::builder().all(url).build().intercept(&Uri::from_static("http://any/"))?;
+    let proxy =
+        Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://any/"))?;
     Some(proxy.uri().clone())
 }
 

@@ -180,7 +180,7 @@ mod tests {
         let issuer = CertifiedIssuer::signed_by(params, key(), &root).unwrap();
         let leaf = CertificateParams::new(["a.org".to_owned()]).unwrap();
         let leaf = leaf.signed_by(&key(), &issuer).unwrap();
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = heliograph_tls::provider().signature_verification_algorithms;
         let verifier =
             Verifier { roots: crate::parse_roots(root.pem().as_bytes()).unwrap(), algorithms };
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));

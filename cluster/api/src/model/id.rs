@@ -107,7 +107,8 @@ id!(
     #[derive(ToSchema)]
     #[schema(as = Id, value_type = String, format = "id", min_length = 1, max_length = 128)]
     #[schema(examples("alice"))]
-    DeviceId, MAX_DEVICE_ID_BYTES
+    DeviceId,
+    MAX_DEVICE_ID_BYTES
 );
 id!(
     /// A message id, chosen by the sender and unique per sender and recipient.
@@ -118,11 +119,13 @@ id!(
     #[schema(as = ShownId, value_type = String, format = "id", min_length = 1, max_length = 145)]
     #[schema(description = "The id of a message in its mailbox. This is the sender's id, with a \
         suffix if another sender has already used the same id.")]
-    MessageId, MAX_MESSAGE_ID_BYTES + SUFFIX_BYTES
+    MessageId,
+    MAX_MESSAGE_ID_BYTES + SUFFIX_BYTES
 );
 id!(
     /// The key that identifies an entity within its kind.
-    EntityKey, MAX_ENTITY_KEY_BYTES
+    EntityKey,
+    MAX_ENTITY_KEY_BYTES
 );
 
 impl MessageId {

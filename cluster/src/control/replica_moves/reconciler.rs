@@ -314,7 +314,7 @@ fn observe_membership(group: &RaftGroup, max_in_flight: u64) -> ObservedMembersh
     let matched = replication.filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
     ObservedMembership {
         voters: effective.membership().get_joint_config().clone(),
-        learners: effective.membership().learner_ids().collect(),
+        learners: effective.membership().non_write_voter_ids().collect(),
         is_committed: effective.log_id() == committed.log_id(),
         is_leader_removed: effective.membership().get_node(group.raft.node_id()).is_none(),
         matched: matched.collect(),

@@ -191,7 +191,7 @@ async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Opti
         applied_index: applied.index(),
         term: vote.map_or(0, |vote| vote.leader_id.term).max(last.term),
         voters: membership.get_joint_config().clone(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         incarnation: log.incarnation(),
         is_rolled_back: rolled_back.get(&group) == Some(&log.incarnation()),
         generation: storage_id::generation(stores),

@@ -11,7 +11,10 @@ use futures_util::{
     stream::{self, BoxStream, Fuse, FuturesOrdered},
 };
 use heliograph_transport::{Network, NodeId};
-use openraft::{errors::RPCError, raft::StreamAppendResult};
+use openraft::{
+    errors::{RPCError, Unreachable},
+    raft::AppendError,
+};
 
 use super::{
     follower_progress::{entry_bytes, last_log_id},
@@ -35,8 +38,23 @@ pub(super) fn is_distant(network: &dyn Network, peer: NodeId) -> Option<bool> {
 }
 
 pub(super) type AppendResult = Result<AppendResponse, RPCError<TypeConfig>>;
-pub(super) type AppendResponses<'a> =
-    BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+/// An [`AppendResult`] in the form that openraft expects.
+pub(super) type RaftAppendResult =
+    Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(super) type AppendResponses<'a> = BoxStream<'a, RaftAppendResult>;
+
+/// Converts the result of `request` for openraft.
+pub(super) fn raft_result(request: &AppendRequest, result: AppendResult) -> RaftAppendResult {
+    Ok(match result? {
+        AppendResponse::Success => Ok(last_log_id(request)),
+        AppendResponse::Conflict => {
+            let invalid = || Unreachable::from_string("the peer reported a conflict at no entry");
+            let log_id = request.prev_log_id.ok_or_else(invalid)?;
+            Err(AppendError::Conflict { log_id, hint: None })
+        }
+        AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+    })
+}
 
 /// The client that sends a leader's requests to one follower.
 pub(super) trait Follower: Copy + Send + Sync {
@@ -88,8 +106,7 @@ pub(super) fn stream_append<'a>(
         if !was_alone && matches!(result, Ok(AppendResponse::Conflict)) {
             result = follower.append_alone(&request).await;
         }
-        let (previous, last) = (request.prev_log_id, last_log_id(&request));
-        Some((result.map(|response| response.into_stream_result(previous, last)), pipeline))
+        Some((raft_result(&request, result), pipeline))
     }))
 }
 

@@ -63,7 +63,6 @@ impl FollowerProgress {
     pub(super) fn on_response(&mut self, last: Option<LogId>, response: &AppendResponse) {
         self.matched = match response {
             AppendResponse::Success => Some(last),
-            AppendResponse::PartialSuccess(last) => Some(*last),
             AppendResponse::Conflict | AppendResponse::HigherVote(_) => None,
         };
     }

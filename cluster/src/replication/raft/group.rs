@@ -491,7 +491,8 @@ impl RaftGroup {
                 }
                 // The first poll must pass the request to Raft, so that pipelined requests keep their
                 // order. Without `unconstrained`, a busy task would yield instead.
-                let response = unconstrained(self.raft.append_entries(request)).await.ok()?;
+                let result = unconstrained(self.raft.append_entries(request)).await.ok()?;
+                let response = rpc::AppendResponse::from(result);
                 if has_entries && matches!(response, rpc::AppendResponse::Success) {
                     // Free the space of a snapshot transfer that an earlier leader abandoned.
                     self.incoming_snapshot.clear();
@@ -549,11 +550,6 @@ impl RaftGroup {
         let info = info.ok()?;
         drop(guard);
         let meta = super::applied::AppliedState::decode(&info.applied).ok()?.snapshot_meta();
-        // openraft panics if it purges the log for a snapshot while its command queue waits for a
-        // flush (databendlabs/openraft#2116). It responds to an empty append after that flush.
-        let (vote, entries) = (end.vote, Vec::new());
-        let empty = rpc::AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
-        self.raft.append_entries(empty).await.ok()?;
         let snapshot = openraft::Snapshot { meta, snapshot: info };
         let response = self.raft.install_full_snapshot(end.vote, snapshot).await.ok()?;
         Some(rpc::encode(&response))

@@ -27,12 +27,9 @@ impl FollowerAcks {
         request: &AppendRequest,
         response: &AppendResponse,
     ) {
-        let acked = match response {
-            AppendResponse::Success => last_log_id(request),
-            AppendResponse::PartialSuccess(last) => *last,
-            AppendResponse::Conflict | AppendResponse::HigherVote(_) => None,
+        let (AppendResponse::Success, Some(acked)) = (response, last_log_id(request)) else {
+            return;
         };
-        let Some(acked) = acked else { return };
         let mut acks = self.0.lock();
         let entry = acks.entry(follower).or_insert((request.vote, acked));
         if entry.0 != request.vote || entry.1 < acked {

@@ -25,7 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 use super::{
-    append_pipeline::{self, AppendResponses, AppendResult, Follower},
+    append_pipeline::{self, AppendResponses, AppendResult, Follower, RaftAppendResult},
     commit_piggyback::piggyback_commits,
     follower_progress::{FollowerProgress, entry_bytes, landmarks, last_log_id, probe_request},
     leader_lease::LeaderLease,
@@ -39,7 +39,7 @@ use super::{
     },
     snapshot_sender::{SnapshotSender, SnapshotTransfers},
     spare_follower,
-    types::{CommittedLeaderId, LogId, TypeConfig, Vote, incarnation_of, node_of},
+    types::{CommittedLeaderId, LogId, Membership, TypeConfig, Vote, incarnation_of, node_of},
 };
 use crate::{
     metadata::{group_ids::METADATA_GROUP, topology::Topology},
@@ -130,7 +130,7 @@ component! {
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
+type GroupSnapshot = Snapshot<CommittedLeaderId, Membership, SnapshotInfo>;
 
 fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
     match error {
@@ -217,7 +217,7 @@ impl GroupClient {
         }
         let Some(previous) = request.prev_log_id else { return Ok(None) };
         let response = self.append(&probe_request(request, previous), 0, timeout).await?;
-        Ok((!response.is_success()).then_some(response))
+        Ok((response != AppendResponse::Success).then_some(response))
     }
 
     /// Probes the peer's log at several positions beyond `request`, and records the best match.
@@ -302,7 +302,7 @@ impl Follower for AppendClient<'_> {
             let reason = "the peer has lost acknowledged entries and will be re-seeded";
             return Err(Unreachable::from_string(reason).into());
         }
-        if response.is_success() && !self.is_distant() && client.is_spare(request) {
+        if response == AppendResponse::Success && !self.is_distant() && client.is_spare(request) {
             // openraft builds the next request when it has this response.
             tokio::time::sleep(spare_follower::PAUSE).await;
         }
@@ -319,12 +319,9 @@ impl Follower for AppendClient<'_> {
 impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = SnapshotInfo;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendRequest,
-        option: RPCOption,
-    ) -> RpcResult<AppendResponse> {
-        AppendClient { client: self, timeout: option.hard_ttl() }.append_alone(&rpc).await
+    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RaftAppendResult {
+        let follower = AppendClient { client: self, timeout: option.hard_ttl() };
+        append_pipeline::raft_result(&rpc, follower.append_alone(&rpc).await)
     }
 
     fn stream_append<'s, S>(
@@ -535,7 +532,7 @@ mod tests {
 
     async fn append(client: &mut GroupClient, prev: u64, entries: u64) -> AppendResponse {
         let option = RPCOption::new(Duration::from_secs(1));
-        client.append_entries(request(prev, entries), option).await.unwrap()
+        client.append_entries(request(prev, entries), option).await.unwrap().into()
     }
 
     #[tokio::test]
@@ -587,7 +584,7 @@ mod tests {
         // entries.
         let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
         assert_eq!(
-            client.append_entries(from_new_leader, option).await.unwrap(),
+            AppendResponse::from(client.append_entries(from_new_leader, option).await.unwrap()),
             AppendResponse::Conflict
         );
     }

@@ -7,6 +7,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use heliograph_storage::GroupId;
+use openraft::raft::{AppendError, AppendResult};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::types::{TypeConfig, Vote};
@@ -72,8 +73,28 @@ pub(crate) struct SnapshotEnd {
     pub(crate) applied: Bytes,
 }
 
+/// A follower's response to an [`AppendRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower's log matches the leader's, up to the end of the request.
+    Success,
+    /// The follower lacks the request's previous entry.
+    Conflict,
+    /// The follower has a higher vote than the sender.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;

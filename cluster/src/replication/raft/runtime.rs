@@ -130,7 +130,8 @@ impl AsyncRuntime for RaftRuntime {
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        // openraft waits for its heartbeat and election deadlines with this function.
+        TokioRuntime::timeout_at(coalesce_deadline(deadline), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

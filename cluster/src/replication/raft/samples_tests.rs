@@ -56,7 +56,7 @@ fn membership() -> Membership<u64, EmptyNode> {
     Membership::new_with_defaults(vec![voters], [replica(4)])
 }
 
-fn payloads() -> Vec<EntryPayload<EntryData, u64, EmptyNode>> {
+fn payloads() -> Vec<EntryPayload<EntryData, Membership<u64, EmptyNode>>> {
     let batch = EntryData(Bytes::from_static(&[1, 2, 3]));
     vec![EntryPayload::Blank, EntryPayload::Normal(batch), EntryPayload::Membership(membership())]
 }
@@ -94,7 +94,6 @@ pub(crate) fn formats() -> Vec<Format> {
     let applied = AppliedState { log_id: Some(log_id(8)), membership: stored };
     let responses = vec![
         sample(&AppendResponse::Success),
-        sample(&AppendResponse::PartialSuccess(Some(log_id(7)))),
         sample(&AppendResponse::Conflict),
         sample(&AppendResponse::HigherVote(vote)),
         sample(&VoteResponse::new(vote, Some(log_id(9)), true)),

@@ -14,7 +14,7 @@ use openraft::{
 use super::{
     applied::AppliedState,
     replica_state::{Proposer, ReplicaState},
-    types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
+    types::{CommittedLeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
 /// The adapter through which openraft applies entries to a group's state. The supervisor owns the
@@ -22,7 +22,7 @@ use super::{
 #[derive(Clone)]
 pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>, pub(crate) Supervisor);
 
-type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
+type GroupSnapshot = Snapshot<CommittedLeaderId, Membership, SnapshotInfo>;
 
 impl RaftStateMachine<TypeConfig> for GroupStateMachine {
     type SnapshotData = SnapshotInfo;

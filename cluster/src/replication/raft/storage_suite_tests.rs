@@ -6,7 +6,7 @@ use super::{
     log_store::GroupLog,
     replica_state::{GroupKind, ReplicaState},
     state_machine::GroupStateMachine,
-    types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
+    types::{CommittedLeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::runtime::watch;
 use futures_util::Stream;
@@ -71,10 +71,7 @@ impl RaftStateMachine<TypeConfig> for TestStateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<
-        Option<Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>>,
-        io::Error,
-    > {
+    ) -> Result<Option<Snapshot<CommittedLeaderId, Membership, SnapshotInfo>>, io::Error> {
         self.inner.get_current_snapshot().await
     }
 }

@@ -51,9 +51,9 @@ pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(crate) type Vote = openraft::impls::Vote<openraft::impls::leader_id_std::LeaderId<u64, u64>>;
 pub(crate) type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
 pub(crate) type Payload = <TypeConfig as openraft::RaftTypeConfig>::Payload;
-pub(crate) type StoredMembership =
-    openraft::StoredMembership<CommittedLeaderId, u64, openraft::EmptyNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, openraft::EmptyNode>;
+pub(crate) type Membership = openraft::Membership<u64, openraft::EmptyNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
 /// Returns a replica's Raft id, which combines its node id and its incarnation.
 ///
@@ -65,11 +65,8 @@ pub(crate) fn raft_id(node: NodeId, incarnation: u32) -> u64 {
 
 /// Builds a membership that is imposed without consensus, for [`crate::recovery::quorum_recovery`]
 /// and restores.
-pub(crate) fn forced_membership(
-    voters: &BTreeSet<u64>,
-    learners: &BTreeSet<u64>,
-) -> openraft::Membership<u64, openraft::EmptyNode> {
-    openraft::Membership::new_with_defaults(vec![voters.clone()], learners.clone())
+pub(crate) fn forced_membership(voters: &BTreeSet<u64>, learners: &BTreeSet<u64>) -> Membership {
+    Membership::new_with_defaults(vec![voters.clone()], learners.clone())
 }
 
 /// Returns the lower 32 bits of a Raft id: the incarnation, which increases each time the replica

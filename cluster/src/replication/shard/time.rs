@@ -173,7 +173,8 @@ impl ShardTime {
     }
 
     fn advance(&self, clocks: &WallClocks) -> u64 {
-        let number = Some(self.group.current_leadership().term).filter(|_| self.is_known());
+        let term = self.group.current_leadership().term;
+        let number = self.is_known().then_some(term);
         let applied_ms = self.group.state.time_ms();
         let offset_ms = self.group.state.calendar().expected_offset_ms();
         let monotonic_ms = millis(self.origin.elapsed());

@@ -1,6 +1,8 @@
 //! The secrets of a backup, which are encrypted to the operator's public keys with
 //! [age](https://age-encryption.org/v1).
 
+#![expect(deprecated, reason = "a post-quantum public key has 2,000 characters, X25519 has 62")]
+
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
@@ -91,7 +93,7 @@ impl BackupKeys {
             .with_context(|| format!("--private-key-file: cannot read a private key from {path}"))
             .or_exit(ExitReason::Configuration)?;
         let decrypt = || -> Result<_, DecryptError> {
-            let identities = identities.iter().map(|identity| &**identity);
+            let identities = identities.iter().map(|identity| &**identity as &dyn age::Identity);
             let mut plaintext = Zeroizing::new(Vec::with_capacity(encrypted.len()));
             Decryptor::new(encrypted)?.decrypt(identities)?.read_to_end(&mut plaintext)?;
             Ok(plaintext)
@@ -126,7 +128,7 @@ fn reject_key_as_path(path: &Path) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn read_private_keys(path: &Path) -> anyhow::Result<Vec<Box<dyn age::Identity>>> {
+fn read_private_keys(path: &Path) -> anyhow::Result<Vec<Box<dyn age::Identity + Send + Sync>>> {
     let content = Zeroizing::new(fs::read(path)?);
     Ok(IdentityFile::from_buffer(&content[..])?.into_identities()?)
 }

@@ -336,7 +336,7 @@ fn new_state(dir: &Path, count: u16) -> anyhow::Result<DevState> {
 
     let ports = ports::pick_free(count * 4)
         .context("cannot find enough free loopback ports for the nodes")?;
-    let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
+    let nodes = (1..).zip(ports.as_chunks::<4>().0).map(|(id, ports)| DevNodeState {
         id,
         peer_port: ports[0],
         admin_port: ports[1],

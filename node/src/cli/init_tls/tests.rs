@@ -2,6 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration};
 
+use heliograph_tls::provider;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection,
     server::WebPkiClientVerifier,
@@ -40,10 +41,6 @@ fn roots(dir: &Path, ca: &str) -> Arc<RootCertStore> {
         store.add(certificate.unwrap()).unwrap();
     }
     Arc::new(store)
-}
-
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// A test clock that is the given number of days ahead of the real time. Tests use it to check

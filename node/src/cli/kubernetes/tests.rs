@@ -188,8 +188,8 @@ impl Cluster for Fake {
             "learners": [], "live": live });
         let status = json!({ "cluster_id": "", "topology_version": 1, "answered_by": 1,
             "health": health, "nodes": nodes, "groups": [group], "moves": [] });
-        Ok(Some(serde_json::from_value(status)?)
-            .filter(|_| !live.is_empty() && !release.rejects_token()))
+        let status = serde_json::from_value(status)?;
+        Ok((!live.is_empty() && !release.rejects_token()).then_some(status))
     }
 
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {

@@ -166,9 +166,10 @@ impl IndexRecord<'_> {
     fn bytes(&self) -> Option<u64> {
         let body = match self.header.kind {
             RecordKind::Entries | RecordKind::Relocated => {
-                let list = split_entries(self.data)?.1.chunks_exact(ENTRY_BYTES);
-                let entry = |entry| ENTRY_HEADER_BYTES as u64 + u64::from(u32_at(entry, 8));
-                ENTRIES_HEADER_BYTES as u64 + list.map(entry).sum::<u64>()
+                let list = split_entries(self.data)?.1.as_chunks::<ENTRY_BYTES>().0;
+                let entry =
+                    |entry: &[u8; _]| ENTRY_HEADER_BYTES as u64 + u64::from(u32_at(entry, 8));
+                ENTRIES_HEADER_BYTES as u64 + list.iter().map(entry).sum::<u64>()
             }
             _ => self.data.len() as u64,
         };
@@ -246,7 +247,7 @@ pub(super) fn decode_entry_headers(data: &[u8], key_id: u32) -> Option<Vec<Entry
     let (first_index, list) = split_entries(data)?;
     let mut offset = ENTRIES_HEADER_BYTES;
     let mut entries = Vec::with_capacity(list.len() / ENTRY_BYTES);
-    for (i, entry) in (0..).zip(list.chunks_exact(ENTRY_BYTES)) {
+    for (i, entry) in (0..).zip(list.as_chunks::<ENTRY_BYTES>().0) {
         let payload_len = usize::try_from(u32_at(entry, 8)).ok()?;
         let position = LogPosition { term: u64_at(entry, 0), index: first_index.checked_add(i)? };
         entries.push(EntryHeader { position, offset, payload_len, key_id });

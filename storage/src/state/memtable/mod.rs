@@ -23,7 +23,7 @@ pub(super) struct RowKey {
     /// The full row key. A key of up to 40 bytes is stored without a heap allocation. This size is
     /// a multiple of the word size and fits the keys of all stored messages. Most keys of other
     /// application data are longer.
-    bytes: SmallVec<[u8; 40]>,
+    bytes: SmallVec<u8, 40>,
 }
 
 impl RowKey {
@@ -33,7 +33,7 @@ impl RowKey {
             prefix[..key.len()].copy_from_slice(key);
             prefix
         });
-        Self { prefix: u64::from_be_bytes(prefix), bytes: SmallVec::from_slice(key) }
+        Self { prefix: u64::from_be_bytes(prefix), bytes: SmallVec::from(key) }
     }
 }
 

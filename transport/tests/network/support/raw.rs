@@ -94,7 +94,7 @@ impl RawPeer {
         target: NodeId,
         address: SocketAddr,
     ) -> Result<Self, ConnectionError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = heliograph_tls::provider();
         let mut store = RootCertStore::empty();
         for root in &roots.roots {
             store.add(root.clone()).unwrap();

@@ -91,7 +91,7 @@ pub(crate) fn tls_connector(ca_file: Option<&Path>) -> Result<TlsConnector, CaFi
             }
         }
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports TLS 1.2 and 1.3")

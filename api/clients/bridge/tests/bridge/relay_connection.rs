@@ -88,7 +88,7 @@ async fn relay_certificate_is_verified_against_ca_file() {
     let params = CertificateParams::new(vec!["localhost".into()]).unwrap();
     let certificate = params.signed_by(&key, &issuer).unwrap();
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

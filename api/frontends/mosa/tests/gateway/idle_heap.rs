@@ -111,7 +111,7 @@ fn idle_tls_connection_stays_within_heap_budget() {
     config.port.security = files.security();
     let mut roots = RootCertStore::empty();
     roots.add(certified.cert.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -286,7 +286,7 @@ async fn tls_status(
 ) -> Option<u16> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(root).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -68,7 +68,7 @@ impl SplittingBackend {
     ) -> Result<EntityView, EntityError> {
         let count_down = |reads: u16| reads.checked_sub(1);
         let order = Ordering::Relaxed;
-        if self.reads_until_split.fetch_update(order, order, count_down) == Ok(1) {
+        if self.reads_until_split.try_update(order, order, count_down) == Ok(1) {
             self.parts.fetch_add(self.parts(), order);
         }
         let parts =

@@ -57,7 +57,7 @@ pub(crate) fn server_config(
     security: &Security,
     protocol: &str,
 ) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = heliograph_tls::provider();
     let mut protocols = vec![protocol.as_bytes().to_vec()];
     let resolver: Arc<dyn ResolvesServerCert> = match security {
         Security::Plaintext => return Ok(None),

@@ -128,7 +128,7 @@ impl Account {
         let clock = shared.clock.fetch_add(tick, Relaxed);
         if due > 0 {
             let advance = |old: u64| Some((old.max(clock) + due).min(clock + MAX_LEAD_NS));
-            let _ = self.times[resource as usize].position.fetch_update(Relaxed, Relaxed, advance);
+            let _ = self.times[resource as usize].position.try_update(Relaxed, Relaxed, advance);
         }
         parent.charge(resource, usage);
     }

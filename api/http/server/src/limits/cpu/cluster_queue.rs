@@ -234,7 +234,7 @@ impl WorkQueue for ClusterQueue {
             let cost_ms = weight(work) as u64 * LIGHT_INTERVAL.as_millis() as u64;
             let latest_ms = now_ms + MAX_BUSY_TIME.as_millis() as u64;
             let extend = |until_ms: u64| Some((until_ms.max(now_ms) + cost_ms).min(latest_ms));
-            let _ = network.busy_until_ms.fetch_update(Relaxed, Relaxed, extend);
+            let _ = network.busy_until_ms.try_update(Relaxed, Relaxed, extend);
         }
         let amounts = [work.calls, work.rows, work.bytes];
         for (counter, amount) in self.charged.iter().zip(amounts) {
