@@ -119,15 +119,17 @@ impl Elections {
 
     /// Campaigns shortly after startup if the group has no leader.
     ///
-    /// After a restart of all nodes, Raft's election timeout would take several seconds. If a
-    /// leader does exist, the other voters reject the campaign.
+    /// After a restart of all nodes, Raft's election timeout would take several seconds. So would
+    /// the old leader's lease, which openraft renews at startup. If a leader does exist, the other
+    /// voters reject the campaign.
     pub(crate) async fn campaign_after_start(self: Arc<Self>, group: Arc<RaftGroup>) {
         let mut delay = STARTUP_DELAY;
         for _ in 0..MAX_CAMPAIGNS {
-            let term = group.current_leadership().term;
+            // Raft reports term 0 until its task has run, so read the stored term.
+            let term = group.log.term();
             tokio::time::sleep(delay).await;
             let leadership = group.current_leadership();
-            let has_leader = group.has_leader_commit() || leadership.term != term;
+            let has_leader = group.has_leader_commit() || group.log.term() != term;
             if has_leader
                 || leadership.role != RaftRole::Follower
                 || self.process.stopping.is_cancelled()
