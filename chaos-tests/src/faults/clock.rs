@@ -58,6 +58,9 @@ impl FaultyClock {
             ("FAKETIME_CACHE_DURATION", "1".into()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
             ("DONT_FAKE_MONOTONIC", "1".into()),
+            // With this workaround, libfaketime ends waits on the monotonic clock at once, and
+            // jemalloc's background thread uses a whole CPU.
+            ("FAKETIME_FORCE_MONOTONIC_FIX", "0".into()),
             // Leave file timestamps unchanged, like the monotonic clock.
             ("FAKETIME_DONT_FAKE_STAT", "1".into()),
             ("NO_FAKE_STAT", "1".into()),

@@ -26,6 +26,9 @@ use crate::{
 const PROBE_DURATION: Duration = Duration::from_secs(10);
 /// A node updates its number of tasks at this interval. An older value predates its shards.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The CPU time that an idle node may use during [`GAUGE_INTERVAL`], which is 20% of a core. An
+/// idle node uses about 2%, and five nodes with a busy loop on two cores use 40% each.
+const MAX_IDLE_CPU: Duration = Duration::from_secs(1);
 /// The number of rounds whose history is saved because they did not pass. Each takes tens of MiB.
 const MAX_SAVED_HISTORIES: u32 = 5;
 /// The size of each clock jump during a rest, in seconds. It exceeds the longest lifetime of a row,
@@ -57,7 +60,7 @@ impl<'a> Soak<'a> {
             "a soak test moves the nodes' clocks, so install libfaketime"
         );
         let (sampler, recorder) = (Sampler::spawn(cluster, recorder), recorder.clone());
-        sleep(GAUGE_INTERVAL).await;
+        check_idle(cluster).await?;
         sampler.record_rest(0).await;
         let soak = Self { profile, recorder, sampler, saved_histories: 0 };
         soak.probe_latency(cluster).await?;
@@ -128,6 +131,23 @@ impl<'a> Soak<'a> {
         }
         Ok(outcome)
     }
+}
+
+/// Waits for [`GAUGE_INTERVAL`], and fails if a node is busy without traffic. The latency limits
+/// are relative to the starting values, so such a node would make them meaningless.
+async fn check_idle(cluster: &LocalCluster) -> Result<()> {
+    let cpu_time = |node| cluster.usage(node).map(|usage| usage.cpu);
+    let before: Vec<_> = cluster.ids().into_iter().map(cpu_time).collect::<Result<_>>()?;
+    sleep(GAUGE_INTERVAL).await;
+    for (node, before) in cluster.ids().into_iter().zip(before) {
+        let used = cpu_time(node)?.saturating_sub(before);
+        ensure!(
+            used <= MAX_IDLE_CPU,
+            "node {node} used {used:.1?} of CPU time in {GAUGE_INTERVAL:?} without traffic. Use \
+             the `dist` build, and look for a busy thread with `top -H`."
+        );
+    }
+    Ok(())
 }
 
 /// Offsets the clocks of all nodes, and waits until the nodes have read them.
