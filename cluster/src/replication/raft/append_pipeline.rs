@@ -215,6 +215,26 @@ mod tests {
         (acked.collect().await, started_at.elapsed().as_millis() / ROUND_TRIP.as_millis())
     }
 
+    /// A rejection that arrived as a success would let the leader commit without a majority.
+    #[test]
+    fn leader_gets_the_result_that_the_follower_returned() {
+        let log_id = |index| LogId { leader_id: CommittedLeaderId::new(1), index };
+        let request = AppendRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: Some(log_id(3)),
+            leader_commit: None,
+            entries: vec![Entry::new(log_id(4), EntryPayload::Blank)],
+        };
+        for result in [
+            Ok(Some(log_id(4))),
+            Err(AppendError::Conflict { log_id: log_id(3), hint: None }),
+            Err(AppendError::HigherVote(Vote::new(2, 2))),
+        ] {
+            let response = AppendResponse::from(result.clone());
+            assert_eq!(raft_result(&request, Ok(response)).unwrap(), result);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn only_a_distant_follower_gets_several_requests_per_round_trip() {
         let count = 2 * MAX_REQUESTS as u64 + 1;

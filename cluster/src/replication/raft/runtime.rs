@@ -238,6 +238,15 @@ mod tests {
         }
     }
 
+    /// openraft waits for heartbeats and elections with a timeout, and not with a sleep.
+    #[tokio::test(start_paused = true)]
+    async fn timeout_ends_at_the_rounded_deadline() {
+        let tick = coalesce_deadline(TokioInstant::now() + Duration::from_secs(60));
+        let deadline = tick + Duration::from_millis(1);
+        RaftRuntime::timeout_at(deadline, std::future::pending::<()>()).await.unwrap_err();
+        assert!(TokioInstant::now() >= tick + TIMER_GRANULARITY);
+    }
+
     #[tokio::test]
     async fn very_short_sleep_completes_immediately() {
         // This test needs `TIMER_ORIGIN` to be in the past. Initialize it now in case no other test
