@@ -89,6 +89,17 @@ async fn extractors_parse_leniently_and_reject_with_problems() {
     }
 }
 
+/// `serde_json` parses the string under its private key as JSON, with a new nesting limit. If such
+/// strings could be nested, an anonymous request could overflow the stack.
+#[tokio::test]
+async fn json_nested_in_raw_value_strings_is_rejected() {
+    let node = TestNode::start();
+    let wrap = |json: &str| serde_json::json!({"$serde_json::private::RawValue": json}).to_string();
+    let body = format!(r#"{{"value": {}}}"#, wrap(&wrap("4")));
+    let response = node.send(Request::new("POST", "/sum/1?value=2").body(body)).await;
+    assert_eq!(response.expect_status(400).problem_code(), "bad_json");
+}
+
 #[tokio::test]
 async fn panic_in_handler_returns_500_and_other_requests_succeed() {
     let node = TestNode::start();
