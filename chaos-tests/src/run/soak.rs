@@ -19,6 +19,7 @@ use crate::{
     faults::FaultyClock,
     history::{NEMESIS_PROCESS, Operation, Phase},
     recorder::Recorder,
+    text::format_duration,
     workload::{Workload, WorkloadConfig},
 };
 
@@ -143,8 +144,10 @@ async fn check_idle(cluster: &LocalCluster) -> Result<()> {
         let used = cpu_time(node)?.saturating_sub(before);
         ensure!(
             used <= MAX_IDLE_CPU,
-            "node {node} used {used:.1?} of CPU time in {GAUGE_INTERVAL:?} without traffic. Use \
-             the `dist` build, and look for a busy thread with `top -H`."
+            "node {node} used {} of CPU time in {} without traffic. Use the `dist` build, and look \
+             for a busy thread with `top -H`.",
+            format_duration(used),
+            format_duration(GAUGE_INTERVAL)
         );
     }
     Ok(())
