@@ -102,6 +102,34 @@ fn sim_leader_with_space_rejects_messages_if_majority_is_full() {
 }
 
 #[test]
+fn sim_follower_keeps_its_reserve_from_entries_and_snapshots() {
+    simulate(60, |seed| async move {
+        let checkpoint = CheckpointConfig { snapshot_log_bytes: 1, ..CheckpointConfig::default() };
+        let cluster = Cluster::start_with(seed, checkpoint, &Default::default()).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let free_bytes = FakeDiskSpace::MIN_FREE_BYTES / 8;
+        cluster.disk_space[1].free_bytes.store(free_bytes, Ordering::Relaxed);
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        let last_index = || cluster.log_range(1, &bob.id).1;
+        let before = last_index();
+        for name in ["1", "2", "3"] {
+            let mut message = bob.message(&bob, name, Priority::Normal);
+            message.content = vec![7; 50_000].into();
+            cluster.relay(0).send(message, deadline()).await.unwrap();
+        }
+        tokio::time::sleep(2 * REBALANCE_WAIT).await;
+        assert!(
+            cluster.log_range(0, &bob.id).0 > before + 1,
+            "the follower should need a snapshot"
+        );
+        assert_eq!(last_index(), before);
+
+        cluster.disk_space[1].reset();
+        eventually("the follower catches up", TEST_TIMEOUT, async || last_index() > before).await;
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn sim_snapshot_that_does_not_fit_is_postponed() {
     simulate(56, |seed| async move {

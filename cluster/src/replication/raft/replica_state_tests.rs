@@ -116,6 +116,27 @@ async fn replica_reports_its_sizes_and_last_checkpoint() {
     assert_eq!(state.checkpoint_index(), 14);
     state.write_snapshot().await.unwrap();
     assert!(state.size().snapshot > 0);
+    assert_eq!(state.snapshot_index(), 14);
+}
+
+/// Only a lack of space may postpone a snapshot, because the other errors do not go away.
+#[tokio::test(start_paused = true)]
+async fn failed_snapshot_write_is_not_reported_as_a_full_disk() {
+    let replica = replica(14).await;
+    replica.snapshots.crash();
+    let error = replica.state.write_snapshot().await.unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::Other, "{error}");
+}
+
+/// A node that stops during a shard split must not start a replica from the partly copied log.
+#[tokio::test(start_paused = true)]
+async fn copied_log_is_an_incomplete_fork_until_it_is_completed() {
+    let (parent, child) = (replica(0).await.log, replica(0).await.log);
+    assert!(!child.is_incomplete_fork());
+    child.purge_up_to(&LogId { leader_id: CommittedLeaderId::new(1), index: 5 }).await.unwrap();
+    assert!(child.is_incomplete_fork());
+    child.complete_fork(&parent).await.unwrap();
+    assert!(!child.is_incomplete_fork());
 }
 
 /// Reopens the replica as a node restart would, without starting Raft.

@@ -458,6 +458,17 @@ fn torn_write_is_truncated_and_not_reported_as_corruption() {
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 3);
 }
 
+/// The records of such a segment may be the only copy of accepted messages.
+#[test]
+fn last_segment_with_corrupt_header_is_not_truncated() {
+    let (mut files, _) = sample_log();
+    let path = segments(&files).next_back().expect("a segment should exist").0.clone();
+    files.get_mut(&path).expect("the segment should exist")[0] ^= 1;
+    let disk = SimDisk::with_files(&files, 1);
+    let _log = open(&disk).expect("opening should succeed");
+    assert_eq!(disk.contents().get(&path).map(Vec::len), Some(files[&path].len()));
+}
+
 #[test]
 fn unknown_format_version_is_rejected() {
     let (mut files, _) = sample_log();

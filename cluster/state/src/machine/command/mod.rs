@@ -574,6 +574,16 @@ mod tests {
     }
 
     #[test]
+    fn full_disk_rejects_a_new_contact_but_allows_its_removal() {
+        let adds_data = |state| {
+            let change = ContactsChange::Set(1, state);
+            let update = UpdateContacts { mailbox: mailbox(1), change, key_id: None };
+            Command::UpdateContacts(update.into()).adds_data()
+        };
+        assert_eq!([Some(ContactState::Blocked), None].map(adds_data), [true, false]);
+    }
+
+    #[test]
     fn malformed_batches_are_rejected() {
         assert_eq!(CommandBatch::decode(&[]), Err(DecodeError::Empty));
         assert_eq!(CommandBatch::decode(&[2, 0]), Err(DecodeError::Version(2)));

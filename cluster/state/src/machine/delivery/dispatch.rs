@@ -584,6 +584,18 @@ mod tests {
     }
 
     #[test]
+    fn gap_is_not_reported_again_when_delivery_returns_to_a_connection() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(3), 0);
+        for number in [1, 2] {
+            expect_read(&delivery.handle(subscribe(number, LARGE_WINDOW), 0), 1);
+            let gap = Gap { from: 1, to: 2, reason: RemovalReason::Expired };
+            assert_eq!(delivery.handle(read_completed(1, 3, vec![], vec![gap]), 0).len(), 1);
+        }
+        assert_eq!(delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), []);
+    }
+
+    #[test]
     fn message_past_ttl_is_not_pushed() {
         let mut delivery = empty_state();
         let mut expired = item(NORMAL, 1);

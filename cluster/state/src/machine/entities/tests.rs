@@ -374,6 +374,15 @@ fn timers_fire_once_unless_canceled_or_reset() {
 }
 
 #[test]
+fn change_of_any_entity_fires_due_timers() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let timers = vec![TimerUpdate { name: "a".into(), schedule: Some((10, "due".into())) }];
+    apply_change(&mut shard, EntityChange { timers, ..change("x", 1) });
+    shard.apply(10, vec![Command::Entities(Box::new(EntityCommand::Change(change("y", 2))))]);
+    assert_eq!(drain_inbox(&mut shard, "x"), ["due"]);
+}
+
+#[test]
 fn timers_beyond_the_limit_of_one_entry_fire_later() {
     const TIMERS: u64 = 500;
     let mut shard = TestShard::new(ShardConfig::default());
@@ -574,6 +583,9 @@ fn digest_covers_entity_rows_inbox_and_outbox() {
         assert!(!seen.contains(&current));
         seen.push(current);
     }
+    // Unlike a change, this command writes no row of an entity.
+    apply(&mut shard, EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 1 });
+    assert!(!seen.contains(&digest(&shard.merged_rows()).unwrap()));
     assert!(shard.rows.get(&layout::counts()).unwrap().is_some());
 }
 
@@ -673,6 +685,26 @@ fn view_reads_multiple_ranges_up_to_their_limits() {
     assert!(view.rows.iter().map(|(key, _)| key).eq(["a", "b1", "b2", "c1"].iter()));
     ranges[2] = ranges[2].up_to(b"b2");
     assert_eq!(view.ranges, ranges);
+}
+
+#[test]
+fn each_index_entry_is_in_one_shard_after_the_cleanup_of_a_split() {
+    let mut parent = TestShard::new(ShardConfig::default());
+    let index = EntityAddress { slot: Slot(0), id: index::entity_id(EntityKind(1), 0) };
+    for number in 0..16u8 {
+        let key = number.to_string();
+        let keys = vec![(key.clone().into(), true)];
+        let update = index::IndexUpdate { keys, feed_payloads: Vec::new() };
+        let index = Some(Box::new((index.clone(), update)));
+        apply_change(&mut parent, EntityChange { index, ..change(&key, number) });
+    }
+    let child = parent.split_in_half();
+    let entries = [parent, child].map(|mut shard| {
+        shard.apply_one(Command::CleanUpSplit { limit: 999 });
+        let keys = shard.rows.iter().filter_map(|(key, _)| layout::parse_index_row(key));
+        keys.filter(|key| key.starts_with(b"e")).count()
+    });
+    assert!(entries[0] + entries[1] == 16 && !entries.contains(&0), "{entries:?}");
 }
 
 #[test]

@@ -106,6 +106,8 @@ mod tests {
             &message(2, Priority::Urgent, 0),
             &message(3, Priority::High, 4),
             &message(3, Priority::Normal, 9),
+            // The key of a message that is only in the cache.
+            &message(3, Priority::ALL[1], 9),
             &layout::messages_end(&key(3)),
             &layout::mailbox(&key(6)),
             &layout::id_index_range(&key(4), 0).0,

@@ -271,6 +271,14 @@ mod tests {
     }
 
     #[test]
+    fn digest_covers_the_slots_that_a_shard_owns() {
+        let mut parent = shard_with_messages(0);
+        let child = parent.split_in_half();
+        let digests = [parent, child].map(|shard| queries::digest(&shard.merged_rows()).unwrap());
+        assert_ne!(digests[0], digests[1]);
+    }
+
+    #[test]
     fn repeated_split_changes_nothing() {
         let mut parent = shard_with_messages(2);
         let mut child = parent.split_in_half();

@@ -87,6 +87,7 @@ mod tests {
     fn oldest_message_is_replaced_by_next_oldest_after_its_removal() {
         let mut shard = TestShard::new(ShardConfig::default());
         assert_eq!(shard.machine.backlog(), None);
+        assert!(shard.machine.needs_backlog_scan());
         assert_eq!(scan_to_end(&mut shard), ShardBacklog::default());
         for (time_ms, id) in [(10_000, "a"), (20_000, "b"), (30_000, "c")] {
             shard.apply(time_ms, vec![Command::Enqueue(message(1, "alice", id, id))]);

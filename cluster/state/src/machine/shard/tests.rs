@@ -327,6 +327,18 @@ fn quota_override_applies_to_one_mailbox() {
 }
 
 #[test]
+fn sender_with_an_unlimited_share_fills_the_whole_mailbox() {
+    let mut shard = TestShard::with_quotas(|quotas| {
+        (quotas.shares, quotas.mailbox_messages) = (SenderShares::UNLIMITED, 10);
+    });
+    for number in 0..11 {
+        let message = message(1, "a", &number.to_string(), "x");
+        let outcome = enqueue(&mut shard, Enqueue { origin: MessageOrigin::NewDevice, ..message });
+        assert_eq!(outcome == CommandOutcome::MailboxFull, number == 10, "{number}");
+    }
+}
+
+#[test]
 fn sender_usage_is_summed_across_mailboxes() {
     let mut shard = TestShard::with_quotas(|quotas| quotas.shares = SenderShares::UNLIMITED);
     let with_origin = |to, id: String, origin| Enqueue { origin, ..message(to, "a", &id, "x") };
@@ -840,6 +852,21 @@ fn first_message_cannot_exceed_share_of_unregistered_mailbox() {
         let message = Enqueue { origin: MessageOrigin::EstablishedDevice, ..message };
         let outcome = shard.apply_one(Command::EnqueueUnregistered(message.into()));
         assert_eq!(outcome == CommandOutcome::MailboxFull, is_rejected, "{bytes}");
+    }
+}
+
+#[test]
+fn registration_with_a_used_key_id_succeeds_only_as_an_exact_retry() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let mut other_secret = register(1, 7, 100);
+    other_secret.key_hash = [1; 32];
+    for (register, expected) in [
+        (register(1, 7, 100), CommandOutcome::Registered),
+        (register(1, 8, 100), CommandOutcome::KeyIdTaken),
+        (other_secret, CommandOutcome::KeyIdTaken),
+        (register(1, 7, 100), CommandOutcome::Registered),
+    ] {
+        assert_eq!(shard.apply_one(Command::Register(register)), expected);
     }
 }
 

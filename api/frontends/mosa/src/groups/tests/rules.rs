@@ -294,6 +294,27 @@ fn reader_in_a_batch_gets_exactly_what_it_would_get_alone() {
 }
 
 #[test]
+fn upload_that_repeats_stored_records_appends_only_the_new_ones() {
+    let mut group = Fixture::new(&["bob"]);
+    let new = group.sign([("alice", Change::Add(user("carol")))]);
+    let records = [group.records.split_off(2), new].concat();
+    group.upload("alice", &records, true).unwrap();
+    for (index, record) in group.records.iter().enumerate() {
+        let stored: rows::RecordRow = group.entity.get(rows::record_key(index)).unwrap().unwrap();
+        assert_eq!(stored.digest, record.digest(), "record {index}");
+    }
+}
+
+#[test]
+fn user_that_left_reads_no_record_after_its_departure() {
+    let mut group = Fixture::new(&["bob"]);
+    let length = group.records.len() + 1;
+    let records = group.sign([("bob", Change::Leave), ("alice", Change::Add(user("carol")))]);
+    group.upload("alice", &records, true).unwrap();
+    assert_eq!(group.read("bob", 0).unwrap().end.roster_length, length);
+}
+
+#[test]
 fn removed_user_reads_no_record_after_its_removal() {
     let mut group = Fixture::new(&["bob"]);
     let length = group.records.len() + 1;
