@@ -47,7 +47,8 @@ use crate::{
 };
 
 /// Uses jemalloc as the memory allocator, because a node makes many small allocations on many
-/// threads. It uses 9% to 18% less CPU than the system allocator (ADR 44).
+/// threads. It uses 9% to 18% less CPU than the system allocator
+/// (`docs/design/implementation.md#release-builds`).
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -108,7 +109,7 @@ fn run(command: Command) -> Result<(), ExitError> {
 mod tests {
     /// Checks that large buffers start at a memory page boundary. When a file is written from an
     /// unaligned buffer, Linux may first read the pages that are about to be overwritten. See
-    /// `docs/adr/0009-segment-indexes.md`.
+    /// `docs/design/storage.md#segment-indexes`.
     #[test]
     fn large_allocations_are_page_aligned() {
         let buffers: Vec<Vec<u8>> = (0..64).map(|_| vec![0; 8 << 20]).collect();

@@ -25,7 +25,7 @@ pub enum WrongVolume {
     /// This directory has no marker.
     #[error(
         "{0} is empty or has no owner marker, although this node has stored data there; mount its \
-         volume. If the files are lost for good, see the runbook HeliographNodeDown"
+         volume. If the files are lost for good, see docs/runbooks/nodes.md#heliographnodedown"
     )]
     Unmarked(PathBuf),
 }

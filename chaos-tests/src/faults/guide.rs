@@ -22,7 +22,7 @@ pub enum Guide {
     /// The cluster is lost, and the first node restores a backup (`backup.md`).
     RestoreBackup,
     /// An old disk was put back, and only the first node still has some accepted messages
-    /// (`replica-diverged.md`).
+    /// (`docs/runbooks/replication.md#replica-diverged`).
     Salvage,
     /// The first node is removed, and is later added again (`scaling.md`).
     RemoveNode,

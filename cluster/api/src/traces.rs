@@ -1,6 +1,6 @@
 //! Trace spans for finding out where individual messages spend their time.
 //!
-//! See `docs/adr/0018-traces.md`.
+//! See `docs/design/operations.md#traces`.
 
 use std::time::Duration;
 

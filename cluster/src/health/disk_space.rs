@@ -1,4 +1,4 @@
-//! Decides which writes fit on this node's disk (ADR 34).
+//! Decides which writes fit on this node's disk (`docs/design/storage.md#full-disks`).
 //!
 //! The disk is measured periodically. Between two measurements, writers account for their bytes and
 //! inodes here, so the limits hold at any write rate. As the disk fills, writers stop in this order:

@@ -1,4 +1,4 @@
-//! Traces sampled messages from the send request to delivery (`docs/adr/0018-traces.md`).
+//! Traces sampled messages from the send request to delivery (`docs/design/operations.md#traces`).
 //!
 //! The sampling decision and the trace id are derived from the message's fingerprint. Every node
 //! computes the same values, so no trace context travels with the message.

@@ -1,5 +1,5 @@
-# Prometheus alerts for the alarms that nodes raise. The label `kind` names the alarm and its
-# runbook in docs/runbooks/.
+# Prometheus alerts for the alarms that nodes raise. The label `kind` names the alarm, and the
+# annotation `runbook` selects its page in docs/runbooks/. A kind of a newer release gets the index.
 #
 # Most alarms fire one alert per node. An alarm about the whole cluster can move between nodes, so
 # its term drops the node's labels.
@@ -25,7 +25,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The alarm {{ $labels.kind }} needs action now
-          runbook: docs/runbooks/{{ $labels.kind }}.md
+          runbook: >-
+            docs/runbooks/
+            {{- if eq $labels.kind "cannot-restart" "certificate-missing" "clock-jump" "quorum-lost" }}nodes
+            {{- else if eq $labels.kind "replica-diverged" }}replication
+            {{- else if eq $labels.kind "blobs-lost" "disk-space" "foreign-backups" }}storage
+            {{- else }}README{{ end }}.md#{{ $labels.kind }}
           action: Run `heliograph cluster status`. The alarm names the node, the cause and the fix.
       # The first term covers every kind that is not critical and has no term of its own, including
       # the kinds of newer releases. The delay leaves time for a rolling upgrade or for a change of
@@ -54,5 +59,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The alarm {{ $labels.kind }} is active, or was active recently
-          runbook: docs/runbooks/{{ $labels.kind }}.md
+          runbook: >-
+            docs/runbooks/
+            {{- if eq $labels.kind "config-drift" "handler-missing" "node-blocked" }}nodes
+            {{- else if eq $labels.kind "disk-rollback" }}replication
+            {{- else if eq $labels.kind "blobs-missing" "disk-stalled" }}storage
+            {{- else if eq $labels.kind "mosaic-storage-full" }}integrations
+            {{- else }}README{{ end }}.md#{{ $labels.kind }}
           action: Run `heliograph cluster status`, and stop no other node until the alarm has ended.

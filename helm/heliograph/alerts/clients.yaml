@@ -14,7 +14,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: More than 5% of requests fail with a server error
-          runbook: docs/runbooks/HeliographHighRequestErrorRate.md
+          runbook: docs/runbooks/clients.md#heliographhighrequesterrorrate
           action: Run `heliograph cluster status`. Any other firing alert is the likely cause.
       # The counter includes normal rejections by the per-address limit, but those rarely last 15
       # minutes.
@@ -24,7 +24,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node rejects connections because its total or per-address limit is reached
-          runbook: docs/runbooks/HeliographConnectionsRejected.md
+          runbook: docs/runbooks/clients.md#heliographconnectionsrejected
           action: >-
             Compare the node's connection count with `client.max-connections`. If the count is far
             lower, look for a proxy that does not forward client addresses.
@@ -34,7 +34,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node's client memory limit is reached, and the heaviest clients are rejected
-          runbook: docs/runbooks/HeliographClientMemoryFull.md
+          runbook: docs/runbooks/clients.md#heliographclientmemoryfull
           action: Give the nodes more memory, or add a node.
       - alert: HeliographAcceptErrors
         expr: increase(heliograph_server_accept_errors_total[5m]) > 0
@@ -42,7 +42,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A node fails to accept new connections
-          runbook: docs/runbooks/HeliographAcceptErrors.md
+          runbook: docs/runbooks/clients.md#heliographaccepterrors
           action: >-
             The usual cause is too few file descriptors. Raise `LimitNOFILE` and restart the node.
       - alert: HeliographPanics
@@ -53,7 +53,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A task on a node panicked or ended unexpectedly
-          runbook: docs/runbooks/HeliographPanics.md
+          runbook: docs/runbooks/nodes.md#heliographpanics
           action: Report the bug, and include the log lines around `panicked` or `task failed`.
       - alert: HeliographTakeoverRequestsPending
         expr: max by (namespace, job) (heliograph_mosa_takeover_requests) > 0
@@ -61,5 +61,5 @@ groups:
         labels: {severity: info}
         annotations:
           summary: A new phone needs an operator's approval to take over its old device id
-          runbook: docs/runbooks/HeliographTakeoverRequestsPending.md
+          runbook: docs/runbooks/clients.md#heliographtakeoverrequestspending
           action: Run `heliograph devices takeovers`, and approve the requests that you can verify.

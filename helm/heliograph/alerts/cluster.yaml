@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Some shards have no leader, so their mailboxes cannot accept or deliver messages
-          runbook: docs/runbooks/HeliographShardsWithoutLeader.md
+          runbook: docs/runbooks/nodes.md#heliographshardswithoutleader
           action: >-
             Run `heliograph cluster status`, and restart the missing nodes with their original
             disks.
@@ -37,7 +37,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node has been down for 10 minutes
-          runbook: docs/runbooks/HeliographNodeDown.md
+          runbook: docs/runbooks/nodes.md#heliographnodedown
           action: >-
             Restart the node with its original disk. Until then, the cluster tolerates one failure
             fewer.
@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is running but has not been ready for 20 minutes
-          runbook: docs/runbooks/HeliographNodeNotReady.md
+          runbook: docs/runbooks/nodes.md#heliographnodenotready
           action: >-
             Read the reason from the node's `/readyz`. If the node is drained, run `heliograph
             cluster undrain`.
@@ -60,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster is not converging on its desired state
-          runbook: docs/runbooks/HeliographDesiredStateNotReached.md
+          runbook: docs/runbooks/replication.md#heliographdesiredstatenotreached
           action: Run `heliograph cluster status`. It shows why the cluster waits.
       # A node in a crash loop may never run long enough for the alerts above to fire.
       - alert: HeliographNodeRestartLoop
@@ -68,7 +68,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node has restarted more than 5 times in 1 hour
-          runbook: docs/runbooks/HeliographNodeRestartLoop.md
+          runbook: docs/runbooks/nodes.md#heliographnoderestartloop
           action: Read the last log lines before each exit.
       # Every node should be connected to every other node. Nodes that Prometheus cannot scrape are
       # not counted, because HeliographNodeDown covers them.
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Some running nodes are not connected to each other
-          runbook: docs/runbooks/HeliographPeersDisconnected.md
+          runbook: docs/runbooks/nodes.md#heliographpeersdisconnected
           action: >-
             Check UDP and TCP port 7400 between the nodes, and check their certificates. The logs
             name the unreachable peer and the error.
@@ -94,7 +94,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster might not survive the loss of a zone
-          runbook: docs/runbooks/HeliographZoneLossNotSurvivable.md
+          runbook: docs/runbooks/replication.md#heliographzonelossnotsurvivable
           action: Run `heliograph cluster status`. Its section "Zones" shows the cause and the fix.
       # A crash or restart causes 1 or 2 elections per shard within a second, so only a sustained
       # rate fires the alert.
@@ -104,7 +104,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Shard leaders have been changing frequently for 30 minutes
-          runbook: docs/runbooks/HeliographFrequentElections.md
+          runbook: docs/runbooks/replication.md#heliographfrequentelections
           action: >-
             Run `heliograph cluster status` to find an unstable node, an unstable link or an
             overloaded machine.
@@ -114,7 +114,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Replicas have been moving continuously for 6 hours
-          runbook: docs/runbooks/HeliographRebalanceStalled.md
+          runbook: docs/runbooks/replication.md#heliographrebalancestalled
           action: >-
             Run `heliograph cluster status` to see the progress. If there is none, check the
             destination node.
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is not applying changes to the cluster metadata
-          runbook: docs/runbooks/HeliographMetadataLag.md
+          runbook: docs/runbooks/replication.md#heliographmetadatalag
           action: Wait until all other nodes are ready, then restart this node.
       # Low disk space has its own alarm.
       - alert: HeliographDeadLetters
@@ -133,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Messages between entities keep failing and were dead-lettered
-          runbook: docs/runbooks/HeliographDeadLetters.md
+          runbook: docs/runbooks/clients.md#heliographdeadletters
           action: Run `heliograph cluster dead-letters list` to list them, then retry or drop them.
       # Only backups with `--into` set this metric, because a one-off backup implies no schedule.
       # The second term covers a schedule that has never succeeded. It takes the schedule's age from
@@ -147,7 +147,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: No scheduled backup has succeeded for 2 days
-          runbook: docs/runbooks/HeliographBackupMissing.md
+          runbook: docs/runbooks/storage.md#heliographbackupmissing
           action: Create a backup now, and find out why the scheduled backups failed.
       # Client certificates are excluded, because ACME certificates are short-lived and often have
       # less than 30 days left. Client certificates from `init-tls` expire together with the node
@@ -158,7 +158,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node certificate or the cluster CA expires within 30 days
-          runbook: docs/runbooks/HeliographCertificateExpiring.md
+          runbook: docs/runbooks/nodes.md#heliographcertificateexpiring
           action: Renew it with `heliograph init-tls`. Renewal does not close any connection.
       - alert: HeliographCertificateExpiryImminent
         expr: heliograph_node_certificate_expiry_time_seconds - time() < 7 * 86400
@@ -166,5 +166,5 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A certificate expires within 7 days, after which new connections will fail
-          runbook: docs/runbooks/HeliographCertificateExpiryImminent.md
+          runbook: docs/runbooks/nodes.md#heliographcertificateexpiryimminent
           action: Renew it today. If it is an ACME certificate, the log shows why renewal fails.

@@ -16,7 +16,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 50% of a node's requests to another server fail
-          runbook: docs/runbooks/HeliographDependencyFailing.md
+          runbook: docs/runbooks/integrations.md#heliographdependencyfailing
           action: >-
             Search the node's log for `outgoing request failed`, or run `heliograph doctor` on the
             node. Both show the cause.
@@ -31,7 +31,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: More than 50% of the requests to users' webhooks or push endpoints fail
-          runbook: docs/runbooks/HeliographUserEndpointsFailing.md
+          runbook: docs/runbooks/integrations.md#heliographuserendpointsfailing
           action: >-
             One user can cause this. If the requests of all users fail, run `heliograph doctor` on
             a node.

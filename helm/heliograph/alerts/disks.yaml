@@ -9,7 +9,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node's disk failed, and other nodes took over its work
-          runbook: docs/runbooks/HeliographDiskFailed.md
+          runbook: docs/runbooks/storage.md#heliographdiskfailed
           action: >-
             Check `dmesg`, the free space and whether the volume is writable. The node recovers
             automatically once the disk works.
@@ -25,7 +25,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is predicted to run low on disk space within 3 days
-          runbook: docs/runbooks/HeliographDiskFillingUp.md
+          runbook: docs/runbooks/storage.md#heliographdiskfillingup
           action: >-
             Enlarge the volumes of all nodes, or find the largest mailboxes with `heliograph devices
             list`.
@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node found corrupt data on its disk and repairs it from other replicas
-          runbook: docs/runbooks/HeliographDiskCorruption.md
+          runbook: docs/runbooks/storage.md#heliographdiskcorruption
           action: Replace the disk soon, because corruption tends to recur.
       # A sync takes about 1 ms on a fast disk and 30 ms on a slow one. Every message waits for a
       # sync.
@@ -50,7 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 10% of a node's log syncs take longer than 250 ms
-          runbook: docs/runbooks/HeliographDiskSlow.md
+          runbook: docs/runbooks/storage.md#heliographdiskslow
           action: >-
             Find out what else uses the disk. Meanwhile, `heliograph cluster drain` moves leadership
             to other nodes.
@@ -61,5 +61,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An old storage key has not been destroyed, so deleted data can still be recovered from a disk
-          runbook: docs/runbooks/HeliographKeyRotationOverdue.md
+          runbook: docs/runbooks/storage.md#heliographkeyrotationoverdue
           action: Read the node's log to find the group or disk that blocks key rotation.

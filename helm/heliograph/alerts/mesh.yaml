@@ -10,7 +10,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No gateway radio is connected, so no message can reach the mesh
-          runbook: docs/runbooks/HeliographMeshNoGateway.md
+          runbook: docs/runbooks/integrations.md#heliographmeshnogateway
           action: >-
             Check the radios' power and network. `heliograph mesh gateway list` shows a diagnosis
             for each one.
@@ -20,7 +20,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A message has been queued at a gateway for more than 1 hour
-          runbook: docs/runbooks/HeliographMeshQueueDelayed.md
+          runbook: docs/runbooks/integrations.md#heliographmeshqueuedelayed
           action: >-
             Run `heliograph mesh gateway list` to find the gateway that is offline, paused or
             overloaded. After 1 day, queued messages fail and are refunded.
@@ -32,7 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Gateways transmit more than 8% of the time, close to the European limit of 10%
-          runbook: docs/runbooks/HeliographMeshAirtimeExhausted.md
+          runbook: docs/runbooks/integrations.md#heliographmeshairtimeexhausted
           action: >-
             Radios silently drop packets above the limit. Add a gateway, or lower the message quotas
             in `mesh.plans`.
@@ -42,7 +42,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An order was underpaid or paid late
-          runbook: docs/runbooks/HeliographMeshIrregularOrders.md
+          runbook: docs/runbooks/integrations.md#heliographmeshirregularorders
           action: >-
             Run `heliograph mesh orders` and contact the customer. In BTCPay, mark the invoice as
             settled to grant the plan, or as invalid after a refund.

@@ -10,5 +10,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 5% of Mosaic submissions fail with a server error
-          runbook: docs/runbooks/HeliographMosaicSubmissionsFailing.md
+          runbook: docs/runbooks/integrations.md#heliographmosaicsubmissionsfailing
           action: Run `heliograph cluster status`. Clients retry failed submissions.

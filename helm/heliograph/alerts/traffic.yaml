@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster fails to accept more than 5% of messages
-          runbook: docs/runbooks/HeliographMessagesRejected.md
+          runbook: docs/runbooks/clients.md#heliographmessagesrejected
           action: Run `heliograph cluster status`. Any other firing alert is the likely cause.
       - alert: HeliographSendLatencyHigh
         expr: >-
@@ -27,7 +27,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 1% of messages take longer than 1 second to be accepted
-          runbook: docs/runbooks/HeliographSendLatencyHigh.md
+          runbook: docs/runbooks/clients.md#heliographsendlatencyhigh
           action: Open the admin console and look for a slow node or a lagging shard.
       - alert: HeliographBacklogGrowing
         expr: >-
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Recipients acknowledge less than 10% of the messages that arrive
-          runbook: docs/runbooks/HeliographBacklogGrowing.md
+          runbook: docs/runbooks/clients.md#heliographbackloggrowing
           action: Open the admin console and check whether clients are connected and receive messages.
       - alert: HeliographMessagesExpiring
         expr: >-
@@ -48,7 +48,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: More than 20% of messages expire before their recipient acknowledges them
-          runbook: docs/runbooks/HeliographMessagesExpiring.md
+          runbook: docs/runbooks/clients.md#heliographmessagesexpiring
           action: Check whether senders write to unused devices, or whether the TTL is too short.
       # By default, the Python and Dart SDKs retry a send for 60 seconds, and the TypeScript SDK and
       # the CLI for 30 seconds.
@@ -58,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A shard forgets message ids sooner than clients stop retrying
-          runbook: docs/runbooks/HeliographDedupWindowShort.md
+          runbook: docs/runbooks/clients.md#heliographdedupwindowshort
           action: Check the traffic in the admin console, and split the shards.
       # The delay is longer than a rolling restart of a large cluster.
       - alert: HeliographShardsUnderReplicated
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Some shards have had fewer working replicas than configured for 30 minutes
-          runbook: docs/runbooks/HeliographShardsUnderReplicated.md
+          runbook: docs/runbooks/replication.md#heliographshardsunderreplicated
           action: Run `heliograph cluster status`, and do not stop any node until it is healthy.
       - alert: HeliographReplicaLagging
         expr: max by (namespace, job) (heliograph_cluster_replica_lag_seconds) > 30
@@ -75,5 +75,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A reachable replica is more than 30 seconds behind its leader
-          runbook: docs/runbooks/HeliographReplicaLagging.md
+          runbook: docs/runbooks/replication.md#heliographreplicalagging
           action: Find the replica in the admin console, and check its node's disk and network.

@@ -1,4 +1,4 @@
-{{- /* Helpers for a release that shares one Heliograph cluster with other releases. See ADR 41. */ -}}
+{{- /* Helpers for a release that shares one Heliograph cluster with other releases. See docs/design/operations.md#scopes. */ -}}
 
 {{- /* The name of this release's region, or nothing if the release is the whole cluster. */ -}}
 {{- define "heliograph.region" -}}

@@ -1,6 +1,6 @@
 {{- include "heliograph.objects" (list . "heliograph.apply") }}
 
-{{- /* The Job that applies the values, and its permissions. ADR 29 explains the design. */ -}}
+{{- /* The Job that applies the values, and its permissions. docs/design/operations.md#the-helm-chart explains the design. */ -}}
 {{- define "heliograph.apply" -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $job := include "heliograph.jobName" (list . "apply") -}}

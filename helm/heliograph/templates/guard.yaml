@@ -1,6 +1,6 @@
 {{- include "heliograph.objects" (list . "heliograph.guard") }}
 
-{{- /* The pod that restores the StatefulSet's `replicas` between two Jobs. See ADR 29. */ -}}
+{{- /* The pod that restores the StatefulSet's `replicas` between two Jobs. See docs/design/operations.md#the-helm-chart. */ -}}
 {{- define "heliograph.guard" -}}
 {{- $name := include "heliograph.fullname" . -}}
 apiVersion: v1

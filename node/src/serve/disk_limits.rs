@@ -1,4 +1,5 @@
-//! Fits the sizes of a node's files and reserves to the size of its disk (ADR 34).
+//! Fits the sizes of a node's files and reserves to the size of its disk
+//! (`docs/design/storage.md#full-disks`).
 
 use std::{io, path::Path};
 

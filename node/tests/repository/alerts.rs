@@ -14,6 +14,7 @@ use heliograph_cluster_api::admin::AlarmKind;
 use serde_json::{Value, json};
 
 use crate::{
+    document_paths::{files, root},
     helm_chart::{BACKUP_PUBLIC_KEY, CHART_DIR, combined_output, run},
     helm_customization::{find, render_objects},
 };
@@ -23,7 +24,7 @@ const WARNING_ALARM_ALERT: &str = "HeliographAlarmWarning";
 const PROMTOOL_CASES: &str = include_str!("alerts.yaml");
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOK_INDEX: &str = include_str!("../../../docs/runbooks/README.md");
-const BOOK_CONTENTS: &str = include_str!("../../../docs/SUMMARY.md");
+const OVERVIEW_DASHBOARD: &str = include_str!("../../../helm/heliograph/dashboards/overview.json");
 
 /// Returns the concatenated contents of all files in a folder of the chart.
 fn read_chart_files(folder: &str) -> String {
@@ -41,6 +42,27 @@ fn read_pages(folder: &str) -> BTreeMap<String, String> {
         (name != "README").then(|| (name.to_owned(), fs::read_to_string(&path).unwrap()))
     });
     pages.collect()
+}
+
+/// The section of a page in `docs/runbooks` that is named after an alert or an alarm.
+struct Runbook {
+    /// The page and the anchor, relative to `docs/runbooks`.
+    link: String,
+    text: String,
+}
+
+/// Returns each runbook by the name of its alert or alarm.
+fn read_runbooks() -> BTreeMap<String, Runbook> {
+    let mut runbooks = BTreeMap::new();
+    for (page, text) in read_pages("runbooks") {
+        for section in text.split("\n## ").skip(1) {
+            let (name, text) = section.split_once('\n').unwrap();
+            let link = format!("{page}.md#{}", name.to_lowercase());
+            let runbook = Runbook { link, text: text.to_owned() };
+            assert!(runbooks.insert(name.to_owned(), runbook).is_none(), "{name} has two runbooks");
+        }
+    }
+    runbooks
 }
 
 /// Returns the first word after each occurrence of `marker`.
@@ -91,34 +113,79 @@ fn critical_kinds() -> BTreeSet<&'static str> {
     AlarmKind::NAMES.iter().copied().filter(|kind| words.contains(kind)).collect()
 }
 
+/// Returns the alert that an alarm fires, and its severity.
+fn alert_for_alarm(kind: &str) -> (&'static str, &'static str) {
+    if critical_kinds().contains(kind) {
+        (CRITICAL_ALARM_ALERT, "critical")
+    } else {
+        (WARNING_ALARM_ALERT, "warning")
+    }
+}
+
+/// Returns the page that the `runbook` template of an alarm rule selects for `kind`. Each branch of
+/// the template is one line.
+fn page_for_alarm<'a>(rule: &'a str, kind: &str) -> Option<&'a str> {
+    let mut branches = rule.lines().filter(|line| line.contains("if eq $labels.kind "));
+    let branch = branches.find(|branch| branch.contains(&format!("\"{kind}\"")))?;
+    Some(branch.split_once("}}")?.1)
+}
+
 #[test]
 fn every_alert_and_alarm_links_to_its_runbook() {
-    let (alerts, critical) = (read_alerts(), critical_kinds());
-    let mut severities = BTreeMap::new();
+    let alerts = read_alerts();
+    // The severity of each alert and alarm, and the link in its annotation.
+    let mut rules = BTreeMap::new();
     for (alert, rule) in &alerts {
-        let is_alarm = [CRITICAL_ALARM_ALERT, WARNING_ALARM_ALERT].contains(&alert.as_str());
-        let page = if is_alarm { "{{ $labels.kind }}" } else { alert.as_str() };
-        let link = format!("runbook: docs/runbooks/{page}.md\n");
-        assert!(rule.contains(&link), "{alert} should have the annotation {link}");
-        if !is_alarm {
-            severities.insert(page, words_after(rule, "{severity: ")[0].trim_end_matches('}'));
+        if ![CRITICAL_ALARM_ALERT, WARNING_ALARM_ALERT].contains(&alert.as_str()) {
+            let severity = words_after(rule, "{severity: ")[0].trim_end_matches('}');
+            let link = words_after(rule, "runbook: docs/runbooks/").concat();
+            rules.insert(alert.as_str(), (severity, link));
         }
     }
     for &kind in AlarmKind::NAMES {
-        severities.insert(kind, if critical.contains(kind) { "critical" } else { "warning" });
+        let (alert, severity) = alert_for_alarm(kind);
+        let page = page_for_alarm(&alerts[alert], kind);
+        let page = page.unwrap_or_else(|| panic!("{alert} should select a runbook for {kind}"));
+        rules.insert(kind, (severity, format!("{page}.md#{kind}")));
     }
 
-    let runbooks = read_pages("runbooks");
-    let pages: Vec<&str> = runbooks.keys().map(String::as_str).collect();
-    assert_eq!(pages, severities.keys().copied().collect::<Vec<_>>());
-    for (page, severity) in severities {
-        let is_stated = runbooks[page].contains(&format!("Severity: {severity}."));
-        assert!(is_stated, "the runbook {page} should state the severity {severity}");
-        let row = format!("| [{page}]({page}.md) |");
+    let runbooks = read_runbooks();
+    let names: Vec<&str> = runbooks.keys().map(String::as_str).collect();
+    assert_eq!(names, rules.keys().copied().collect::<Vec<_>>());
+    for (name, (severity, annotation)) in rules {
+        let Runbook { link, text } = &runbooks[name];
+        assert_eq!(annotation, *link, "the annotation of {name} should link to its runbook");
+        let is_stated = text.contains(&format!("Severity: {severity}."));
+        assert!(is_stated, "the runbook {name} should state the severity {severity}");
+        let row = format!("| [{name}]({link}) |");
         assert!(RUNBOOK_INDEX.contains(&row), "the runbook index should have the row {row}");
-        let is_listed = BOOK_CONTENTS.contains(&format!("(runbooks/{page}.md)"));
-        assert!(is_listed, "docs/SUMMARY.md should list {page}");
     }
+}
+
+#[test]
+fn dashboard_links_every_alert_and_alarm_to_its_runbook() {
+    let dashboard: Value = serde_json::from_str(OVERVIEW_DASHBOARD).unwrap();
+    let mut panels = dashboard["panels"].as_array().unwrap().iter();
+    let panel = panels.find(|panel| panel["title"] == "Firing alerts").unwrap();
+    let mappings = &panel["fieldConfig"]["overrides"][0]["properties"][0]["value"][0]["options"];
+    let links = read_runbooks().into_iter().map(|(name, it)| (name, json!({ "text": it.link })));
+    assert_eq!(*mappings, links.collect::<Value>());
+}
+
+#[test]
+fn console_names_only_existing_runbooks() {
+    let runbooks = read_runbooks();
+    let folder = root().join("api/frontends/admin/files");
+    let mut checked = 0;
+    for path in [files(&folder, "js"), files(&folder, "html")].concat() {
+        let text = fs::read_to_string(&path).unwrap().replace("\"#runbooks/", "\"runbooks/");
+        let names = text.split("\"runbooks/").skip(1).filter_map(|rest| rest.split('"').next());
+        for name in names.filter(|name| !["", "README"].contains(name)) {
+            assert!(runbooks.contains_key(name), "{} links to {name}", path.display());
+            checked += 1;
+        }
+    }
+    assert!(checked > 10, "only {checked} links were checked");
 }
 
 #[test]
@@ -184,8 +251,8 @@ fn every_runbook_names_existing_drills() {
         find_drills(&root.join(folder), &mut drills);
     }
     assert!(!drills.contains("find_drills"), "helper functions should not be collected as tests");
-    for (alert, runbook) in read_pages("runbooks") {
-        let line = runbook.lines().find_map(|line| line.strip_prefix("<!-- Drills: "));
+    for (alert, runbook) in read_runbooks() {
+        let line = runbook.text.lines().find_map(|line| line.strip_prefix("<!-- Drills: "));
         let names = line.and_then(|line| line.strip_suffix(" -->"));
         let names = names.unwrap_or_else(|| panic!("the runbook for {alert} lists no drills"));
         for name in names.split(' ') {
@@ -248,6 +315,43 @@ fn assert_promtool_tests_pass(file: &Path) {
 fn interop_alert_rules_pass_promtool_tests() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     assert_promtool_tests_pass(&package.join("tests/repository/alerts.yaml"));
+}
+
+/// Returns a promtool test that raises an alarm, and expects `link` in the alert's annotation.
+fn alarm_case(kind: &str, link: &str) -> Value {
+    let (alert, severity) = alert_for_alarm(kind);
+    let rule = &read_alerts()[alert];
+    let annotation = |name: &str| {
+        let text = rule.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap();
+        text.replace("{{ $labels.kind }}", kind)
+    };
+    let series = format!("heliograph_cluster_alarms{{kind=\"{kind}\"}}");
+    let expected = json!({
+        "exp_labels": { "kind": kind, "severity": severity },
+        "exp_annotations": {
+            "summary": annotation("summary: "),
+            "action": annotation("action: "),
+            "runbook": format!("docs/runbooks/{link}"),
+        },
+    });
+    json!({
+        "interval": "1m",
+        "input_series": [{ "series": series, "values": "1x20" }],
+        "alert_rule_test": [{ "eval_time": "20m", "alertname": alert, "exp_alerts": [expected] }],
+    })
+}
+
+#[test]
+#[ignore = "requires promtool"]
+fn interop_prometheus_expands_runbook_link_of_every_alarm() {
+    let runbooks = read_runbooks();
+    let known = AlarmKind::NAMES.iter().map(|&kind| alarm_case(kind, &runbooks[kind].link));
+    let tests: Value = known.chain([alarm_case("newer", "README.md#newer")]).collect();
+    let rules = root().join("helm/heliograph/alerts/alarms.yaml");
+    let dir = tempfile::tempdir().unwrap();
+    let cases = dir.path().join("cases.json");
+    fs::write(&cases, json!({ "rule_files": [rules], "tests": tests }).to_string()).unwrap();
+    assert_promtool_tests_pass(&cases);
 }
 
 /// Renders a release with monitoring, whose object names do not contain `heliograph`.

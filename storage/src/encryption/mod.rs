@@ -12,7 +12,7 @@
 //! - No file is changed unless every intact key file can be unwrapped.
 //! - A nonce is never used twice with the same key.
 //!
-//! See `docs/adr/0003-storage-keys.md` for the rationale.
+//! See `docs/design/storage.md#storage-keys` for the rationale.
 //!
 //! - `cipher`: encryption and decryption with one key.
 //! - `key_file`, `key_disk`: the format and storage of key files.

@@ -1,7 +1,7 @@
 //! The sync watermark: a file that records how far the log has been synced.
 //!
 //! Recovery uses it to distinguish a torn write from corruption of an acknowledged write. See
-//! `docs/adr/0002-torn-write-or-corruption.md` for why it is a separate file. The file has two
+//! `docs/design/storage.md#torn-writes` for why it is a separate file. The file has two
 //! slots, and the valid slot with the higher write counter counts. Integers are little-endian:
 //!
 //! ```text

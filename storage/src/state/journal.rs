@@ -9,7 +9,7 @@
 //! it reveals any data that sled loses.
 //!
 //! sled's own atomic batches are not used, because they block all reads until they finish. See
-//! `docs/adr/0024-index-digest.md` for the measurements.
+//! `docs/design/storage.md#checkpoints`.
 //!
 //! File layout, with big-endian integers:
 //!

@@ -72,7 +72,9 @@ function showAll(status, stuck, backup) {
 function reveal() {
   for (const part of document.querySelectorAll("[data-role]")) part.hidden = !may(part.dataset.role);
   $("nav").hidden = $("#summary").hidden = false;
-  showView();
+  const target = showView();
+  // A runbook is rendered after the page has loaded, so the browser has not scrolled to it.
+  if (target.closest("article")) target.scrollIntoView();
 }
 
 async function refresh() {

@@ -16,13 +16,21 @@ function renderLink(from, content, href) {
   return element("span", "", "", ...content, " ", element("small", `(${pathname.slice(1)})`));
 }
 
-// Renders the page that `fragment` names, such as "guides/backup/restore-a-backup". Returns the
-// heading that the third part names, or else the whole view. Returns null if either does not exist.
-export function showRunbook(fragment) {
+// Returns the path of the page and the anchor that `fragment` names. "runbooks/disk-space" names the
+// runbook of an alert or alarm, on whichever page has that section.
+function locate(fragment) {
   const [folder, name, anchor] = fragment.split("/");
-  const path = `${folder}/${name}`;
+  const hasSection = (path) => path.startsWith("runbooks/") && pages[path].includes(`\n## ${name}\n`);
+  const page = folder === "runbooks" && Object.keys(pages).find(hasSection);
+  return page ? [page, name.toLowerCase()] : [`${folder}/${name}`, anchor];
+}
+
+// Renders the page that `fragment` names, such as "guides/backup/restore-a-backup". Returns the
+// heading that the fragment names, or else the whole view. Returns null if either does not exist.
+export function showRunbook(fragment) {
+  const [path, anchor] = locate(fragment);
   if (!Object.hasOwn(pages, path)) return null;
   const blocks = renderMarkdown(pages[path], `${path}/`, (content, href) => renderLink(path, content, href));
   $("#runbooks article").replaceChildren(...blocks);
-  return anchor ? document.getElementById(fragment) : $("#runbooks");
+  return anchor ? document.getElementById(`${path}/${anchor}`) : $("#runbooks");
 }

@@ -18,26 +18,7 @@ macro_rules! pages {
 /// that an operator needs during an incident.
 const PAGES: &[(&str, &str)] = pages! {
     "guides": ["backup" "certificates" "lost-node" "lost-quorum"]
-    "runbooks": [
-        "README" "HeliographAcceptErrors" "HeliographBacklogGrowing" "HeliographBackupMissing"
-        "HeliographCertificateExpiring" "HeliographCertificateExpiryImminent"
-        "HeliographClientMemoryFull" "HeliographConnectionsRejected" "HeliographDeadLetters"
-        "HeliographDedupWindowShort" "HeliographDependencyFailing"
-        "HeliographDesiredStateNotReached" "HeliographDiskCorruption" "HeliographDiskFailed"
-        "HeliographDiskFillingUp" "HeliographDiskSlow" "HeliographFrequentElections"
-        "HeliographHighRequestErrorRate" "HeliographKeyRotationOverdue"
-        "HeliographMeshAirtimeExhausted" "HeliographMeshIrregularOrders" "HeliographMeshNoGateway"
-        "HeliographMeshQueueDelayed" "HeliographMessagesExpiring" "HeliographMessagesRejected"
-        "HeliographMetadataLag" "HeliographMosaicSubmissionsFailing" "HeliographNodeDown"
-        "HeliographNodeNotReady" "HeliographNodeRestartLoop" "HeliographPanics"
-        "HeliographPeersDisconnected" "HeliographRebalanceStalled" "HeliographReplicaLagging"
-        "HeliographSendLatencyHigh" "HeliographShardsUnderReplicated"
-        "HeliographShardsWithoutLeader" "HeliographTakeoverRequestsPending"
-        "HeliographUserEndpointsFailing" "HeliographZoneLossNotSurvivable"
-        "blobs-lost" "blobs-missing" "cannot-restart" "certificate-missing" "clock-jump"
-        "config-drift" "disk-rollback" "disk-space" "disk-stalled" "foreign-backups"
-        "handler-missing" "mosaic-storage-full" "node-blocked" "quorum-lost" "replica-diverged"
-    ]
+    "runbooks": ["README" "clients" "integrations" "nodes" "replication" "storage"]
 };
 
 /// Returns an object with the Markdown of each embedded page, by path.
@@ -50,14 +31,14 @@ pub(crate) fn alarm_definitions() -> Value {
     AlarmKind::NAMES.iter().filter_map(|&kind| Some((kind, alarm_definition(kind)?))).collect()
 }
 
-/// Reads an alarm's definition from the runbook that is named after the alarm. The summary is the
-/// runbook's first sentence.
+/// Reads an alarm's definition from its runbook, which is the section that is named after the
+/// alarm. The summary is the runbook's first sentence.
 fn alarm_definition(kind: &str) -> Option<Value> {
-    let runbook = format!("runbooks/{kind}");
-    let (_, page) = PAGES.iter().find(|(path, _)| *path == runbook)?;
-    let (_title, text) = page.split_once("\n\n")?;
+    let heading = format!("\n## {kind}\n\n");
+    let mut pages = PAGES.iter().filter(|(path, _)| path.starts_with("runbooks/"));
+    let (_, text) = pages.find_map(|(_, page)| page.split_once(&heading))?;
     let summary = text.split_inclusive('.').next()?.replace('\n', " ");
-    Some(json!({ "summary": summary, "runbook": runbook }))
+    Some(json!({ "summary": summary, "runbook": format!("runbooks/{kind}") }))
 }
 
 #[cfg(test)]

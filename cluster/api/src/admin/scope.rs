@@ -1,4 +1,5 @@
-//! Scopes, with which several documents share one desired state (ADR 41).
+//! Scopes, with which several documents share one desired state
+//! (`docs/design/operations.md#scopes`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

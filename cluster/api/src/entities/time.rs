@@ -1,6 +1,7 @@
 //! Dates in entity code, which must tolerate jumps of the wall clock.
 //!
-//! See `docs/adr/0020-clock-jumps.md` for the three kinds of time that a transaction can read.
+//! See `docs/design/clocks.md#three-kinds-of-time` for the three kinds of time that a transaction
+//! can read.
 
 use std::time::Duration;
 

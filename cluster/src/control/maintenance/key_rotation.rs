@@ -1,7 +1,8 @@
 //! Periodically replaces the keys that encrypt this node's stored data.
 //!
 //! At the end of each rotation interval (a *key epoch*), the task creates a new key and *retires*
-//! the old keys. This makes acknowledged messages unreadable on disk (ADR 3).
+//! the old keys. This makes acknowledged messages unreadable on disk
+//! (`docs/design/storage.md#storage-keys`).
 //!
 //! Retiring the old keys takes three steps:
 //!

@@ -1,4 +1,4 @@
-//! Online shard splits. `docs/adr/0026-shard-splits.md` explains the design.
+//! Online shard splits. `docs/design/replication.md#shard-splits` explains the design.
 //!
 //! A split forks a Raft group. Each replica of the parent shard makes a local copy of itself, which
 //! follows the parent's log up to the entry that divides the slots. From that entry on, the copy is

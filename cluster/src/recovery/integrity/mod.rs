@@ -1,7 +1,7 @@
 //! Detects and repairs disks that were rolled back to an older state, and replicas whose data
 //! differs from the majority (*diverged* replicas).
 //!
-//! `docs/adr/0019-disk-rollback.md` explains the design. There are four checks:
+//! `docs/design/recovery.md#disk-rollbacks` explains the design. There are four checks:
 //!
 //! - [`progress_counter`]: each node increases a counter on its disk, and its peers remember the
 //!   value. If a node returns with a lower value, its replicas are re-seeded before they vote.

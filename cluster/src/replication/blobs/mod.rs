@@ -2,8 +2,9 @@
 //! log.
 //!
 //! A blob is written to the replicas of its owner's shard and read from any replica that has it.
-//! The shard's rows record which blobs exist ([`crate::machine::blobs`]). `docs/adr/0014-blobs.md`
-//! explains the design. All blob requests are idempotent, and use the bulk connection.
+//! The shard's rows record which blobs exist ([`crate::machine::blobs`]).
+//! `docs/design/storage.md#blobs` explains the design. All blob requests are idempotent, and use
+//! the bulk connection.
 //!
 //! - `write`: encrypts chunks and sends them until a majority has them on disk.
 //! - `read`: tries one replica after another, starting with the nearest.

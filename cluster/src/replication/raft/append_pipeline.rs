@@ -1,7 +1,7 @@
 //! Sends a distant follower several `AppendEntries` requests without waiting for the responses.
 //!
 //! A nearby follower gets one request at a time, because the entries that arrive in the meantime
-//! then share the next request. See `docs/adr/0040-regions.md`.
+//! then share the next request. See `docs/design/replication.md#regions`.
 
 use std::time::Duration;
 

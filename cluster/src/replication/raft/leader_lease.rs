@@ -4,7 +4,8 @@
 //! therefore starts when the leader *sends* a request to which a majority later responds.
 //!
 //! A closed tripwire ends that promise early, so a second leader may exist until the lease expires.
-//! Anything that must be current also needs [`super::read_index`]. ADR 47 lists the uses of each.
+//! Anything that must be current also needs [`super::read_index`].
+//! `docs/design/replication.md#confirmed-reads` lists the uses of each.
 //!
 //! openraft's `last_quorum_acked` cannot be used for this. It matches responses to requests by log
 //! position. With pipelining, a response thus also counts for a later request without entries, which

@@ -5,7 +5,7 @@
 //! The leader then pauses before the follower's next request. A follower that is needed again
 //! acknowledges an entry before it is applied, which ends the pauses.
 //!
-//! See `docs/adr/0049-batching.md`.
+//! See `docs/design/replication.md#deferred-work`.
 
 use std::time::Duration;
 

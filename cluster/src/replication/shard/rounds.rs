@@ -2,7 +2,7 @@
 //!
 //! Entries that are proposed at the same moment share packets, disk syncs and thread wake-ups on
 //! every replica. A node that leads many shards therefore pays those costs once per round instead
-//! of once per entry. See `docs/adr/0031-proposal-rounds.md`.
+//! of once per entry. See `docs/design/replication.md#group-commit`.
 //!
 //! Rounds affect only when a shard proposes. Each entry still commits on its own, and its clients
 //! get their responses without waiting for the rest of the round.

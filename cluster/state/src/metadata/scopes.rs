@@ -1,4 +1,5 @@
-//! Merges the documents of several scopes into one desired state (ADR 41).
+//! Merges the documents of several scopes into one desired state
+//! (`docs/design/operations.md#scopes`).
 //!
 //! **Invariants:** no two ranges overlap, a member stays in its range, a removed range stays removed,
 //! and the owner's generation never decreases. An outdated document therefore cannot undo a takeover

@@ -2,7 +2,7 @@
 //!
 //! A cluster starts with shards of nearly equal size. A split gives the upper half of a shard's
 //! slots to a new shard, which gets the next free id. The number of shards therefore also serves as
-//! the version of the map. `docs/adr/0026-shard-splits.md` describes the procedure.
+//! the version of the map. `docs/design/replication.md#shard-splits` describes the procedure.
 
 use std::ops::Range;
 

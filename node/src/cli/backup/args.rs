@@ -64,7 +64,7 @@ pub(super) struct CreateArgs {
     /// Back up this node's saved copies of diverged replicas in place of the cluster's current
     /// replicas
     ///
-    /// See docs/runbooks/replica-diverged.md.
+    /// See docs/runbooks/replication.md#replica-diverged.
     #[arg(long, value_name = "NODE", conflicts_with = "into")]
     pub(crate) diverged_node: Option<u16>,
     /// Number of the copy to back up, if the node has diverged several times

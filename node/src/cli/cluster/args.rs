@@ -46,7 +46,7 @@ pub(crate) enum ClusterCommand {
     /// Accept that large messages and files (blobs) are lost on all replicas, and clear their alarm
     #[command(after_help = "A blob holds the content of a large message or a file. If a blob is \
         lost, the recipient gets a notification about the loss instead of the content. See \
-        docs/runbooks/blobs-lost.md.")]
+        docs/runbooks/storage.md#blobs-lost.")]
     AcceptBlobLoss(ConfirmPlanArgs),
     /// Recover messages that one node still has but the majority of the nodes has lost
     Salvage(SalvageArgs),
@@ -354,7 +354,7 @@ fn setting_names() -> PossibleValuesParser {
 #[command(
     after_help = "The cluster sends internal messages, for example to update an account after a \
         payment. A dead letter is an internal message that keeps failing. Users' messages never \
-        become dead letters. See docs/runbooks/HeliographDeadLetters.md."
+        become dead letters. See docs/runbooks/clients.md#heliographdeadletters."
 )]
 pub(crate) enum DeadLettersCommand {
     /// List dead letters (internal messages that keep failing); also list the nodes that are low on
@@ -411,7 +411,7 @@ pub(crate) struct ConfirmPlanArgs {
 #[command(after_help = "The majority can lose messages if a node's disk is restored from an old \
     snapshot. A node that still has those messages saves a copy of its replica. This command \
     recovers the messages from that copy, and is safe to repeat. See \
-    docs/runbooks/replica-diverged.md.")]
+    docs/runbooks/replication.md#replica-diverged.")]
 pub(crate) struct SalvageArgs {
     /// Id of the node that raised the `replica-diverged` alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]

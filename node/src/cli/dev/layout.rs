@@ -275,8 +275,8 @@ impl DevLayout {
 }
 
 /// Returns the number of shards for a local cluster: one per node, and at least `REPLICAS`. More
-/// shards would bring no benefit, and each shard would write smaller batches to its Raft log (ADR
-/// 6).
+/// shards would bring no benefit, and each shard would write smaller batches to its Raft log
+/// (`docs/design/replication.md#group-commit`).
 fn shard_count(nodes: usize) -> u16 {
     u16::try_from(nodes).unwrap_or(u16::MAX).max(u16::from(REPLICAS))
 }

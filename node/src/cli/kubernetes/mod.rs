@@ -1,4 +1,5 @@
-//! `heliograph kubernetes`: the commands that the Helm chart's Jobs and its guard run (ADR 29).
+//! `heliograph kubernetes`: the commands that the Helm chart's Jobs and its guard run
+//! (`docs/design/operations.md#the-helm-chart`).
 //!
 //! - [`plan`]: the state that the chart's values ask for.
 //! - [`rollout`]: the steps that lead to that state.

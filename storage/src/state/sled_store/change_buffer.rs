@@ -8,7 +8,7 @@
 //! A page is rewritten when it has many changes, or when the *sweep* reaches it. The sweep visits
 //! all pages in turn, and completes a round while records of the buffer's capacity are written.
 //! Older records are then no longer needed, which bounds the memory, the disk space and the startup
-//! time. InnoDB's change buffer is the model. See `docs/adr/0038-million-devices.md`.
+//! time. InnoDB's change buffer is the model. See `docs/design/storage.md#the-change-buffer`.
 //!
 //! A change record lists these fields for each page, with big-endian integers:
 //!

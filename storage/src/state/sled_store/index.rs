@@ -2,7 +2,8 @@
 //!
 //! A sled leaf holds up to 16 entries. It is rewritten after 10 changes and is also moved by sled's
 //! cleaner. To limit this write amplification, sled has only one entry per page of about 100 rows,
-//! and large data goes to value files. ADRs 10 and 11 in `docs/adr/` have the measurements.
+//! and large data goes to value files. `docs/design/storage.md#the-state-store` explains the
+//! design.
 //!
 //! sled makes the index durable, and reads use a copy of it in memory (see `directory`).
 //!

@@ -6,7 +6,7 @@
 //!
 //! sled silently skips data that it cannot read, which reverts some or all of its entries to older
 //! versions. Each commit therefore saves a digest of the index in the journal, and startup compares
-//! the index with it. See `docs/adr/0024-index-digest.md`.
+//! the index with it. See `docs/design/storage.md#the-index-digest`.
 
 mod change_buffer;
 mod commit;

@@ -3,7 +3,7 @@
 //! A row stores a pointer in place of its value. A file is appended to until it is full, and is
 //! deleted once nothing points into it. Values are synced before they are referenced, so a torn
 //! write at the end of a file is never referenced. Each process creates new files and only reads
-//! those from earlier runs. See `docs/adr/0010-value-files.md` for the rationale.
+//! those from earlier runs. See `docs/design/storage.md#value-files` for the rationale.
 
 mod files;
 mod format;

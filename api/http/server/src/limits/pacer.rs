@@ -2,7 +2,7 @@
 //!
 //! The CPU budget sees only the work of this node, but a login mostly loads a shard's leader. A
 //! [`Pacer`] lets only a few logins wait for leaders at a time, so the pace follows their load.
-//! `docs/adr/0032-client-workloads.md` has the measurements.
+//! `docs/design/fairness.md#logins` explains the design.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -8,7 +8,7 @@
 //!
 //! A forward gap that no running node has seen is *downtime*: the shard was probably just stopped.
 //! Downtime moves the date without an operator. No change of the date makes data expire.
-//! `docs/adr/0020-clock-jumps.md` explains the design.
+//! `docs/design/clocks.md` explains the design.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! The actor handles the client's frames and the [`ConnectionMessage`]s in its inbox, and tracks
 //! which messages the client has acknowledged. It runs on the task that owns the socket and does
 //! not use ractor, which would multiply the size of an idle connection
-//! (`docs/adr/0023-connection-actor.md`). A panic closes only this connection.
+//! (`docs/design/implementation.md#idle-connections`). A panic closes only this connection.
 
 mod attach;
 mod notice_limit;

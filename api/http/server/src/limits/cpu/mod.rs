@@ -6,7 +6,7 @@
 //! go first, and Raft and all other ready tasks run after every 250 µs of client work.
 //!
 //! Only input waits. Work that has started is never paused, so a waiting client looks like a client
-//! on a slow network and holds no lock. `docs/adr/0033-cpu-budget.md` explains the design.
+//! on a slow network and holds no lock. `docs/design/fairness.md#cpu-time` explains the design.
 //!
 //! Handshakes, socket reads, HTTP requests, streamed responses and WebSocket frames wait for a turn
 //! without any help from a frontend. Jobs on [`FrontendContext::tasks`](crate::FrontendContext) are
