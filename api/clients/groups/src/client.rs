@@ -120,7 +120,8 @@ impl GroupClient {
     /// Locks and loads the store, without contacting the relay.
     ///
     /// # Errors
-    /// Fails with the code `store_locked`, `invalid_store`, `wrong_store_key` or `store_corrupt`.
+    /// Fails with the code `store_locked`, `invalid_store`, `wrong_store_key`, `store_too_new` or
+    /// `store_corrupt`.
     pub async fn load(device: RelayDevice, options: GroupOptions) -> Result<Self, Error> {
         let GroupOptions { store, store_key } = options;
         let device_id = device.id().as_str().to_owned();

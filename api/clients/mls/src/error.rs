@@ -94,13 +94,24 @@ pub enum Error {
     WrongStoreKey,
     /// A record is damaged.
     #[error(
-        "the record {name:?} of the group store is damaged, or was written by a newer version. If \
-         the name starts with \"group-\", delete the record: this device then loses that group's \
-         unread messages, and joins it again after its next message."
+        "the record {name:?} of the group store is damaged. If the name starts with \"group-\", \
+         delete the record: this device then loses that group's unread messages, and joins it \
+         again after its next message."
     )]
     RecordCorrupt {
         /// The record's name, which is its file name in a store on disk.
         name: String,
+    },
+    /// A record has a format that only a newer release can read.
+    #[error(
+        "the record {name:?} of the group store has the format byte {format}, which a newer \
+         release has written. Upgrade this program to open the store."
+    )]
+    StoreTooNew {
+        /// The record's name, which is its file name in a store on disk.
+        name: String,
+        /// The record's first byte.
+        format: u8,
     },
     /// The store belongs to another device, or its MLS state cannot be loaded.
     #[error("the group store is corrupt, or belongs to another device")]
@@ -136,6 +147,7 @@ impl Error {
             Self::InvalidResponse => "protocol_error",
             Self::WrongStoreKey => "wrong_store_key",
             Self::RecordCorrupt { .. } | Self::StoreCorrupt => "store_corrupt",
+            Self::StoreTooNew { .. } => "store_too_new",
             Self::Mls(_) => "mls_failed",
         }
     }

@@ -100,7 +100,8 @@ impl<H: Host> Groups<H> {
     /// Loads a device's groups, without any I/O. Call [`sync`](Self::sync) next.
     ///
     /// # Errors
-    /// Returns [`Error::WrongStoreKey`], [`Error::RecordCorrupt`] or [`Error::StoreCorrupt`].
+    /// Returns [`Error::WrongStoreKey`], [`Error::StoreTooNew`], [`Error::RecordCorrupt`] or
+    /// [`Error::StoreCorrupt`].
     pub fn open(host: H, options: OpenOptions) -> Result<Self, Error> {
         let OpenOptions { secret, device_id: id, mut records, store_key } = options;
         let DeviceKey(key) = DeviceKey::parse(&secret, &id)?;

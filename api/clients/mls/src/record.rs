@@ -2,7 +2,8 @@
 //!
 //! A record is one format byte and a MessagePack map. With a store key, the map is encrypted, and
 //! the record's name is the associated data. Otherwise a SHA-256 hash precedes the map, because
-//! OpenMLS panics on damaged state.
+//! OpenMLS panics on damaged state. A change that older releases cannot read needs a higher format
+//! byte, which they recognize.
 
 use openmls::prelude::{AeadType, OpenMlsCrypto as _};
 use openmls_rust_crypto::RustCrypto;
@@ -63,7 +64,10 @@ impl RecordCodec {
         name: &str,
         record: &[u8],
     ) -> Result<T, Error> {
-        self.decode(name, record).map_err(|_| Error::RecordCorrupt { name: name.to_owned() })
+        self.decode(name, record).map_err(|error| match error {
+            Error::WrongStoreKey => Error::RecordCorrupt { name: name.to_owned() },
+            other => other,
+        })
     }
 
     pub(crate) fn decode<T: DeserializeOwned>(
@@ -81,6 +85,9 @@ impl RecordCodec {
                 unseal(key, name.as_bytes(), sealed).ok_or(Error::WrongStoreKey)?
             }
             (Some((&(PLAIN_FORMAT | ENCRYPTED_FORMAT), _)), _) => return Err(Error::WrongStoreKey),
+            (Some((&format, _)), _) if format > ENCRYPTED_FORMAT => {
+                return Err(Error::StoreTooNew { name: name.to_owned(), format });
+            }
             _ => return Err(corrupt()),
         };
         rmp_serde::from_slice(&map).map_err(|_| corrupt())

@@ -45,6 +45,12 @@ export class FileStore {
             await createFile(this.#keyFile, `${Buffer.from(newSecret).toString("hex")}\n`, PRIVATE_MODE);
         }
         const hex = (await readFile(this.#keyFile, "utf8")).trim();
+        const format = /^format (\d+)\r?(\n|$)/.exec(hex)?.[1];
+        if (format) {
+            const message = `The files of ${this.#keyFile} have format ${format}, which a newer release has ` +
+                "written. Upgrade this package to open them.";
+            throw new HeliographError("store_too_new", message);
+        }
         if (!/^[0-9a-f]{64}$/i.test(hex)) {
             const message = `The key file ${this.#keyFile} must contain 64 hexadecimal digits.`;
             throw new HeliographError("invalid_store", message);

@@ -1,4 +1,5 @@
 // Storage for a device's private key, API key and contacts.
+import { HeliographError } from "./errors.js";
 /**
  * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
  * registered again with another key.
@@ -105,7 +106,13 @@ export function transact(databaseName, mode, action) {
         const opening = indexedDB.open(databaseName, 1);
         opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
         opening.onsuccess = () => resolve(opening.result);
-        opening.onerror = () => reject(opening.error);
+        opening.onerror = () => {
+            if (opening.error?.name !== "VersionError")
+                return reject(opening.error);
+            const message = `A newer release has written the database ${databaseName}. Upgrade this package to ` +
+                "open it.";
+            reject(new HeliographError("store_too_new", message, { cause: opening.error }));
+        };
     }).then((database) => new Promise((resolve, reject) => {
         const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });
         const request = action(transaction.objectStore(OBJECT_STORE));

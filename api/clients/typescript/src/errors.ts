@@ -44,6 +44,7 @@ export const ERROR_CODES = [
   "store_locked",
   "wrong_store_key",
   "store_corrupt",
+  "store_too_new",
   "mls_failed",
   "module_missing",
 ] as const;

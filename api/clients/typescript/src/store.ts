@@ -1,6 +1,7 @@
 // Storage for a device's private key, API key and contacts.
 
 import type { Bytes } from "./bytes.js";
+import { HeliographError } from "./errors.js";
 
 /** A `replay` record is named by a contact's id and key, and an `unsent` record by a file name. */
 export type RecordKind = "replay" | "unsent";
@@ -166,7 +167,13 @@ export function transact<T>(
     const opening = indexedDB.open(databaseName, 1);
     opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
     opening.onsuccess = () => resolve(opening.result);
-    opening.onerror = () => reject(opening.error);
+    opening.onerror = () => {
+      if (opening.error?.name !== "VersionError") return reject(opening.error);
+      const message =
+        `A newer release has written the database ${databaseName}. Upgrade this package to ` +
+        "open it.";
+      reject(new HeliographError("store_too_new", message, { cause: opening.error }));
+    };
   }).then((database) =>
     new Promise<T>((resolve, reject) => {
       const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });

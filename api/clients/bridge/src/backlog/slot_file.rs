@@ -11,6 +11,9 @@
 //! The first two slots have no topic. Each holds a *watermark*: the sequence number of the oldest
 //! unacknowledged message. They are written alternately, and the higher one counts. The other slots
 //! hold the messages in any order, so that one message can be replaced without moving the others.
+//!
+//! Later versions must keep the size of a slot, its checksum and its version byte. A bridge can
+//! then tell their slots from corrupt slots, and leaves their files alone.
 
 use std::{
     fs::{File, OpenOptions},
@@ -61,7 +64,8 @@ impl SlotFile {
     /// Opens or creates a backlog file of at most `max_bytes`. Also returns the unacknowledged
     /// messages in the file, skipping corrupt messages.
     ///
-    /// A larger file that holds messages keeps its size, so that a lower limit loses nothing.
+    /// A larger file that holds messages keeps its size, so that a lower limit loses nothing. A
+    /// file with a slot of a newer version causes an error, and is not changed.
     pub(super) fn open(path: &Path, max_bytes: u64) -> io::Result<(Self, Vec<Record>)> {
         let slots = (max_bytes / SLOT_BYTES as u64).saturating_sub(WATERMARK_SLOTS).max(1);
         let mut options = OpenOptions::new();
@@ -99,7 +103,7 @@ impl SlotFile {
             match decode_slot(&bytes) {
                 Some((seq, None)) => first_seq = first_seq.max(seq),
                 Some((seq, Some(message))) => recovered.push(Record { seq, slot, message }),
-                None => {}
+                None => check_version(&bytes)?,
             }
         }
         // Discard messages before `first_seq`, because the relay has acknowledged them.
@@ -148,10 +152,28 @@ fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
     slot
 }
 
-/// Decodes a slot. Returns `None` if the slot is unused, partially written or corrupt.
-fn decode_slot(slot: &Slot) -> Option<(u64, Option<MqttProxyMessage>)> {
+/// Returns the version of a slot, or `None` if its checksum is wrong.
+fn slot_version(slot: &Slot) -> Option<u8> {
     let (checksum, rest) = slot.split_first_chunk::<4>()?;
-    if u32::from_le_bytes(*checksum) != crc32fast::hash(rest) || slot[4] != VERSION {
+    (u32::from_le_bytes(*checksum) == crc32fast::hash(rest)).then_some(slot[4])
+}
+
+/// Fails if a newer bridge has written the slot.
+fn check_version(slot: &Slot) -> io::Result<()> {
+    let Some(version) = slot_version(slot).filter(|version| *version > VERSION) else {
+        return Ok(());
+    };
+    let message = format!(
+        "the file has version {version}, which a newer bridge has written. Upgrade this bridge, \
+         or choose a different file with --backlog"
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, message))
+}
+
+/// Decodes a slot. Returns `None` if the slot is unused, partially written, corrupt or of another
+/// version.
+fn decode_slot(slot: &Slot) -> Option<(u64, Option<MqttProxyMessage>)> {
+    if slot_version(slot) != Some(VERSION) {
         return None;
     }
     let seq = u64::from_le_bytes(slot[8..HEADER_BYTES].try_into().ok()?);

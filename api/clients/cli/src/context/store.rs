@@ -8,7 +8,8 @@
 //!     devices/               the keys, API keys and contacts of the context's devices
 //! ```
 //!
-//! Only the owner can read these directories and files.
+//! Only the owner can read these directories and files. A release that changes the format of a
+//! context must add the key `format = N` to its settings, so that older releases recognize it.
 
 use std::{
     ffi::OsStr,
@@ -44,6 +45,12 @@ pub struct ContextSettings {
     pub key_file: Option<PathBuf>,
     /// The URLs of the nodes' admin API.
     pub admin_urls: Vec<String>,
+}
+
+/// The only key that is read from the settings of a newer release.
+#[derive(Deserialize)]
+struct NewerSettings {
+    format: u32,
 }
 
 /// The user's saved contexts.
@@ -84,6 +91,13 @@ impl ContextStore {
     pub(super) fn load(&self, name: &str) -> anyhow::Result<ContextSettings> {
         let path = self.dir(name).join(SETTINGS_FILE);
         let Some(text) = read_if_exists(&path)? else { return Err(not_found(name)) };
+        if let Ok(NewerSettings { format }) = toml::from_str(&text) {
+            bail!(
+                "{} has format {format}, which a newer release has written: upgrade this program \
+                 to use the context",
+                path.display()
+            );
+        }
         toml::from_str(&text).with_context(|| format!("{} is invalid", path.display()))
     }
 

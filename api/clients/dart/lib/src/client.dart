@@ -247,7 +247,8 @@ final class Client {
   /// encrypts the store, which then always needs the same key. If the relay is unreachable, this
   /// method still succeeds, and the client syncs later.
   ///
-  /// Fails with `module_missing`, `store_locked`, `wrong_store_key` or `store_corrupt`.
+  /// Fails with `module_missing`, `store_locked`, `wrong_store_key`, `store_too_new` or
+  /// `store_corrupt`.
   Future<Groups> openGroups(MlsModule module, GroupStore store, {List<int>? storeKey}) async {
     _session.nodes.lifetime.check();
     final previous = _engine;
@@ -343,6 +344,13 @@ final class Client {
     final saved =
         await store.read(_secretName) ??
         await store.putIfAbsent(_secretName, '${toHex(randomBytes(32))}\n');
+    if (RegExp(r'^format (\d+)\r?\n').firstMatch(saved) case final newer?) {
+      throw HeliographException(
+        'store_too_new',
+        'The store has format ${newer[1]}, which a newer release has written. Upgrade this '
+            'package to open the store.',
+      );
+    }
     if (!RegExp(r'^[0-9a-fA-F]{64}$').hasMatch(saved.trim())) {
       throw const HeliographException(
         'invalid_store',

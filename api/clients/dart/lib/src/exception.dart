@@ -37,6 +37,7 @@ const errorCodes = [
   'store_locked',
   'wrong_store_key',
   'store_corrupt',
+  'store_too_new',
   'mls_failed',
   'module_missing',
 ];

@@ -310,6 +310,16 @@ fn damaged_record_is_named_and_the_device_returns_without_it() {
 }
 
 #[test]
+fn record_of_newer_format_is_not_reported_as_damaged() {
+    let (_, _, [_, mut bob, _]) = trio();
+    for (name, record) in bob.groups.host().records.clone() {
+        let mut host = bob.groups.host().clone();
+        host.records.insert(name.clone(), [&[3], &record[1..]].concat().into());
+        assert_eq!(open(host, None).err(), Some(Error::StoreTooNew { name, format: 3 }));
+    }
+}
+
+#[test]
 fn reader_is_told_of_messages_that_a_restore_has_lost() {
     let (relay, group, [mut alice, mut bob, _]) = trio();
     let backup = relay.lock().data.clone();

@@ -29,6 +29,7 @@ _ERROR_CLASSES: dict[str, type[HeliographError]] = {
     "decryption_failed": DecryptionError,
     "wrong_store_key": StoreError,
     "store_corrupt": StoreError,
+    "store_too_new": StoreError,
 }
 
 T = TypeVar("T")

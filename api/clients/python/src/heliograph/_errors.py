@@ -38,6 +38,7 @@ ERROR_CODES = (
     "store_locked",
     "wrong_store_key",
     "store_corrupt",
+    "store_too_new",
     "mls_failed",
     "module_missing",
 )
@@ -75,7 +76,7 @@ class DecryptionError(HeliographError):
 
 
 class StoreError(HeliographError):
-    """The store is corrupt, locked or unreadable, or needs another store key."""
+    """The store is corrupt, locked or unreadable, or needs another store key or a newer SDK."""
 
     code = "invalid_store"
 

@@ -229,6 +229,12 @@ def _load_or_create_secret(path: Path) -> bytes:
         with contextlib.suppress(FileExistsError):
             write_file(path, f"{secrets.token_hex(32)}\n".encode(), replace=False)
     digits = path.read_bytes().strip()
+    if newer := re.match(rb"format (\d+)\r?(\n|$)", digits):
+        raise StoreError(
+            f"the files of {path} have format {newer[1].decode()}, which a newer release has "
+            "written. Upgrade this package to open them.",
+            code="store_too_new",
+        )
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", digits):
         raise StoreError(
             f"the key file {path} must contain 64 hexadecimal digits. Restore it from a backup."

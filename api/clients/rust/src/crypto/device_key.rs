@@ -19,6 +19,12 @@ pub enum KeyFileError {
     /// The device's key file does not contain a key of 64 hexadecimal digits.
     #[error("the key file must contain 64 hexadecimal digits")]
     Malformed,
+    /// A newer release has converted the key file, and the files beside it, to this format.
+    #[error(
+        "the device's files have format {0}, which a newer release has written. Upgrade this \
+         program to open them."
+    )]
+    TooNew(u32),
 }
 
 /// An Ed25519 key pair. The secret key is zeroized on drop.
@@ -43,10 +49,14 @@ impl DeviceKey {
     /// mode 0600.
     ///
     /// # Errors
-    /// Returns a [`KeyFileError`] if the file cannot be read or written, or is malformed.
+    /// Returns a [`KeyFileError`] if the file cannot be read or written, is malformed, or has a
+    /// newer format.
     pub fn load_or_generate(path: &Path) -> Result<Self, KeyFileError> {
         match std::fs::read_to_string(path).map(Zeroizing::new) {
             Ok(text) => {
+                if let Some(format) = newer_format(&text) {
+                    return Err(KeyFileError::TooNew(format));
+                }
                 let mut secret = Zeroizing::new([0; 32]);
                 hex::decode_to_slice(text.trim(), secret.as_mut())
                     .map_err(|_| KeyFileError::Malformed)?;
@@ -90,6 +100,11 @@ impl DeviceKey {
     }
 }
 
+/// Returns the number in the first line `format N`, with which a newer release marks a key file.
+fn newer_format(text: &str) -> Option<u32> {
+    text.lines().next()?.strip_prefix("format ")?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,5 +123,14 @@ mod tests {
         }
         std::fs::write(&path, "no key").unwrap();
         assert!(matches!(DeviceKey::load_or_generate(&path), Err(KeyFileError::Malformed)));
+    }
+
+    #[test]
+    fn key_file_of_newer_format_is_refused_and_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, text) = (dir.path().join("device.key"), "format 40\nsecret\n");
+        std::fs::write(&path, text).unwrap();
+        assert!(matches!(DeviceKey::load_or_generate(&path), Err(KeyFileError::TooNew(40))));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 }

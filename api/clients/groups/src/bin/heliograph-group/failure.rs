@@ -16,6 +16,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let reason = match &error {
             _ if [STORE_LOCKED, INVALID_STORE].contains(&error.code()) => ExitReason::DataDirectory,
+            Error::StoreTooNew { .. } => ExitReason::DataDirectory,
             Error::StoreCorrupt | Error::RecordCorrupt { .. } => ExitReason::Corruption,
             Error::Mls(_) | Error::BacklogFull => ExitReason::Unexpected,
             Error::Host(_)
