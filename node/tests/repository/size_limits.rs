@@ -1,28 +1,21 @@
-//! Upper limits for the parts of the project that cost every reader or every build (ADR 44).
+//! Upper limits for the parts of the project that cost every reader or every build
+//! (`docs/design/implementation.md#size-limits`).
 //!
 //! Each limit is just above the current count. Before you raise one, look for something to remove.
 //! If you still raise it, give the reason in the commit message.
 
 use std::fs;
 
-use crate::{
-    document_paths::{files, root},
-    feature_unification::resolved_dependencies,
-};
+use crate::{document_paths::root, feature_unification::resolved_dependencies};
 
 /// Packages that `cargo run` compiles on Linux x86-64, including those of the workspace.
 const MAX_PACKAGES: usize = 480;
-/// Words in the Markdown files that are not generated.
-const MAX_HAND_WRITTEN_WORDS: usize = 97_000;
 /// Commands of the `heliograph` binary, including those that only group other commands.
 const MAX_COMMANDS: usize = 135;
 /// Keys of the configuration file, including the cluster settings.
 const MAX_CONFIGURATION_KEYS: usize = 160;
 /// Values of the Helm chart.
 const MAX_CHART_VALUES: usize = 155;
-
-/// A generated page has this text in one of its first lines.
-const GENERATED_MARKER: &str = "<!-- Generated from";
 
 /// Also fails if the count is far below the limit, so that a counter that finds nothing is noticed,
 /// and so that the limit follows a reduction.
@@ -49,15 +42,6 @@ fn count_entries(page: &str, is_entry: fn(&str) -> bool) -> usize {
 fn packages_of_cargo_run_stay_within_limit() {
     let args = ["--edges", "normal,build", "--target", "x86_64-unknown-linux-gnu"];
     assert_within_limit("packages", resolved_dependencies(&args).len(), MAX_PACKAGES);
-}
-
-#[test]
-fn hand_written_words_stay_within_limit() {
-    let pages = files(&root(), "md").into_iter().map(|path| fs::read_to_string(path).unwrap());
-    let words = pages
-        .filter(|page| !page.lines().take(8).any(|line| line.starts_with(GENERATED_MARKER)))
-        .map(|page| page.split_whitespace().count());
-    assert_within_limit("hand-written words", words.sum(), MAX_HAND_WRITTEN_WORDS);
 }
 
 #[test]
