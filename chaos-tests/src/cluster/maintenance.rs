@@ -1,4 +1,4 @@
-//! Routine maintenance of a healthy cluster with the documented CLI commands: drains and
+//! Routine maintenance of a healthy cluster with the documented CLI commands: drains, upgrades and
 //! certificate renewal.
 
 use std::{fs, process::Command, time::Duration};
@@ -48,6 +48,13 @@ impl LocalCluster {
         self.wait_ready(id).await?;
         self.wait_healthy(OPERATION_TIMEOUT).await?;
         Ok(led_before)
+    }
+
+    /// Finishes an upgrade once the cluster is healthy, and waits until the new features are enabled.
+    pub(crate) async fn finish_upgrade(&mut self) -> Result<()> {
+        self.wait_healthy(OPERATION_TIMEOUT).await?;
+        self.run_cluster_command(&["finish-upgrade"]).await?;
+        self.wait_for_status(OPERATION_TIMEOUT, |status| !status.is_upgrading).await.map(drop)
     }
 
     /// Stops node `id` if the cluster is healthy, or if a drain soon reports that the stop is

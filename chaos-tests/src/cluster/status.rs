@@ -35,6 +35,8 @@ pub struct StatusSummary {
     pub shards: u64,
     /// Whether a shard split is in progress.
     pub is_splitting: bool,
+    /// Whether a node supports features that the cluster has not enabled.
+    pub is_upgrading: bool,
 }
 
 impl fmt::Display for StatusSummary {
@@ -97,6 +99,7 @@ impl StatusSummary {
             voters: voters.into_iter().map(Vec::from_iter).collect(),
             shards: status["groups"].as_array()?.len().checked_sub(1)? as u64,
             is_splitting: status["split"].is_object(),
+            is_upgrading: status["upgrade"].is_object(),
             pending_moves: in_progress + queued,
             reported_by: number(&status["answered_by"])?,
             nodes,

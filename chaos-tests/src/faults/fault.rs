@@ -189,6 +189,8 @@ pub enum Fault {
         /// The build to run after the restart.
         build: Build,
     },
+    /// Enables the features of the new build, after which the old build cannot run.
+    FinishUpgrade,
     /// Drains and restarts a node, then waits until the cluster is healthy.
     Drain {
         /// The id of the target node.
@@ -323,6 +325,7 @@ impl Fault {
             Self::Join { .. } => "join",
             Self::Leave { .. } => "leave",
             Self::Upgrade { .. } => "upgrade",
+            Self::FinishUpgrade => "finish-upgrade",
             Self::Drain { .. } => "drain",
             Self::Rollback { .. } => "rollback",
             Self::Renew => "renew",
@@ -366,6 +369,7 @@ impl Fault {
             Self::Replace { .. } => "replacement",
             Self::Join { .. } => "addition",
             Self::Leave { .. } => "removal",
+            Self::FinishUpgrade => "completion of the upgrade",
             Self::Renew => "certificate renewal",
             Self::Split { .. } => "shard split",
             Self::Incident { .. } => "incident",
@@ -407,6 +411,7 @@ impl Fault {
                 | Self::Upgrade { .. }
                 | Self::Drain { .. }
                 | Self::Rollback { .. }
+                | Self::FinishUpgrade
                 | Self::Renew
                 | Self::Split { .. }
                 | Self::Join { .. }
@@ -461,6 +466,7 @@ impl Fault {
             Self::Heal
             | Self::Links { .. }
             | Self::ResetLinks
+            | Self::FinishUpgrade
             | Self::Renew
             | Self::Split { .. }
             | Self::Backup
@@ -516,6 +522,7 @@ impl Fault {
             | Self::ExitProxy { .. }
             | Self::SlowLink { .. }
             | Self::ResetLinks
+            | Self::FinishUpgrade
             | Self::Renew
             | Self::Split { .. }
             | Self::Backup

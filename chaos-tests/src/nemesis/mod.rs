@@ -184,6 +184,7 @@ impl Nemesis {
                 return Ok(InjectionResult::Installed(Some(format!("shard {shard}"))));
             }
             Fault::Rollback { node } => cluster.roll_back(*node).await?,
+            Fault::FinishUpgrade => cluster.finish_upgrade().await?,
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,
             Fault::Incident { guide, nodes } => {

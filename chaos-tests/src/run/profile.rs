@@ -116,8 +116,11 @@ pub struct Profile {
     /// Log errors that the profile's faults are expected to cause.
     #[serde(default)]
     pub expected_errors: Vec<ExpectedError>,
-    /// The steps of the test, each a set of faults that are injected together. The random seed
-    /// determines their order.
+    /// Whether each step runs once, in the listed order. Only traffic fills the remaining time.
+    #[serde(default)]
+    pub in_order: bool,
+    /// The steps of the test, each a set of faults that are injected together. By default, they
+    /// repeat in an order that the random seed determines.
     pub step: Vec<Step>,
 }
 
@@ -367,11 +370,15 @@ pub enum FaultSpec {
         /// The nodes that the hostile client connects to.
         target: NodeSelector,
     },
-    /// Upgrades or downgrades all nodes, by restarting one node at a time with another build.
+    /// Upgrades or downgrades nodes, by restarting one node at a time with another build.
     Upgrade {
         /// The build to switch to.
         build: crate::faults::Build,
+        /// The id of the only node to restart. By default, all nodes restart.
+        node: Option<u16>,
     },
+    /// Finishes the upgrade, after all nodes have been switched to the new build.
+    FinishUpgrade {},
     /// Drains and restarts nodes, one at a time.
     Drain {
         /// The nodes to drain and restart.
@@ -486,6 +493,11 @@ impl Profile {
             ensure!(self.default_limits || !needs_limits, "{spec:?} needs default-limits = true");
             let needs_links = matches!(spec.kind(), "links" | "exit-proxy" | "slow-link");
             ensure!(self.proxied_links || !needs_links, "{spec:?} needs proxied-links = true");
+            let needs_order = matches!(spec, FaultSpec::FinishUpgrade {});
+            ensure!(self.in_order || !needs_order, "{spec:?} needs in-order = true");
+            if let FaultSpec::Upgrade { node: Some(node), .. } = spec {
+                ensure!((1..=self.nodes).contains(node), "{spec:?} names an unknown node");
+            }
         }
         for step in &self.step {
             let has_mistakes =
@@ -775,6 +787,7 @@ impl FaultSpec {
             Self::Storm { .. } => "storm",
             Self::Attack { .. } => "attack",
             Self::Upgrade { .. } => "upgrade",
+            Self::FinishUpgrade {} => "finish-upgrade",
             Self::Drain { .. } => "drain",
             Self::Rollback { .. } => "rollback",
             Self::Renew {} => "renew",

@@ -419,7 +419,8 @@ impl<W: ProgressListener> Runner<'_, W> {
         let (_, duration) = profile.rounds();
         let started = Instant::now();
         let seed = self.config.seed.wrapping_add(u64::from(round - 1));
-        let mut schedule = Schedule::new(profile.step.len(), seed);
+        let new_schedule = if profile.in_order { Schedule::in_order } else { Schedule::new };
+        let mut schedule = new_schedule(profile.step.len(), seed);
         loop {
             let is_finished = started.elapsed() > duration && schedule.has_run_all_steps();
             if is_finished || stop.is_cancelled() || self.should_fail_fast() {
@@ -432,8 +433,10 @@ impl<W: ProgressListener> Runner<'_, W> {
                 );
                 return Ok(());
             }
-            let (index, mut rng) = schedule.next_step();
-            self.run_step(&profile.step[index], &mut rng).await?;
+            if !(profile.in_order && schedule.has_run_all_steps()) {
+                let (index, mut rng) = schedule.next_step();
+                self.run_step(&profile.step[index], &mut rng).await?;
+            }
             self.run_traffic(profile.step_interval).await?;
         }
     }

@@ -28,6 +28,11 @@ impl Schedule {
         Self { steps, rng: SmallRng::seed_from_u64(seed), remaining: Vec::new(), started: 0 }
     }
 
+    /// Creates a schedule whose first round runs the steps in the listed order.
+    pub(super) fn in_order(steps: usize, seed: u64) -> Self {
+        Self { remaining: (0..steps).rev().collect(), ..Self::new(steps, seed) }
+    }
+
     /// Returns the index of the next profile step to run, and a random number generator for
     /// choosing that step's targets.
     pub(super) fn next_step(&mut self) -> (usize, SmallRng) {
@@ -185,10 +190,11 @@ pub(super) fn resolve_faults(
             let (corruption, seed) = (*corruption, rng.random());
             return each(choose(*target, rng), |node| Fault::Corrupt { node, corruption, seed });
         }
-        FaultSpec::Upgrade { build } => {
-            let upgrade = |node| Fault::Upgrade { node, build: *build };
-            return (1..=picker.nodes).map(upgrade).collect();
+        &FaultSpec::Upgrade { build, node } => {
+            let nodes = node.map_or(1..=picker.nodes, |node| node..=node);
+            return nodes.map(|node| Fault::Upgrade { node, build }).collect();
         }
+        FaultSpec::FinishUpgrade {} => return vec![Fault::FinishUpgrade],
         FaultSpec::Restore {} => {
             return vec![Fault::Backup, Fault::Restore { nodes: (1..=picker.nodes).collect() }];
         }
@@ -517,6 +523,13 @@ mod tests {
     }
 
     #[test]
+    fn schedule_in_order_runs_steps_as_listed() {
+        let mut schedule = Schedule::in_order(4, 1);
+        assert_eq!([(); 4].map(|()| schedule.next_step().0), [0, 1, 2, 3]);
+        assert!(schedule.has_run_all_steps());
+    }
+
+    #[test]
     fn kill_all_is_simultaneous_and_upgrade_is_rolling() {
         let all = resolve_faults(
             &FaultSpec::Kill { target: NodeSelector::All },
@@ -525,7 +538,10 @@ mod tests {
         );
         assert_eq!(all, [Fault::Kill { nodes: vec![1, 2, 3] }]);
         let build = crate::faults::Build::New;
-        let upgrades = resolve_faults(&FaultSpec::Upgrade { build }, &mut picker(3), &mut rng(1));
+        let upgrade =
+            |node| resolve_faults(&FaultSpec::Upgrade { build, node }, &mut picker(3), &mut rng(1));
+        assert_eq!(upgrade(Some(2)), [Fault::Upgrade { node: 2, build }]);
+        let upgrades = upgrade(None);
         assert_eq!(upgrades.len(), 3);
         assert!(upgrades.iter().all(|upgrade| recovery_for(upgrade).is_none()));
     }
