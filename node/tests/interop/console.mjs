@@ -203,7 +203,7 @@ async function signIn(page, token) {
   await checkAppearance(page, "sign-in");
   await field.fill(token);
   await field.press("Enter");
-  await page.getByText("The cluster is healthy").waitFor();
+  await page.getByRole("heading", { name: "The cluster is healthy" }).waitFor();
 }
 
 // Uses only the keyboard, while the page keeps polling.
@@ -222,7 +222,7 @@ async function drain(page) {
   await verdict.getByRole("heading", { name: "Node 2 is drained" }).waitFor();
   await verdict.getByRole("button", { name: "Undrain node 2" }).click();
   await confirm(page, "Undrain");
-  await page.getByText("The cluster is healthy").waitFor();
+  await page.getByRole("heading", { name: "The cluster is healthy" }).waitFor();
 }
 
 // The test has only one binary, so it fakes an upgrade in the status. The button still calls the

@@ -17,11 +17,18 @@ export async function checkRealAlarm(page, admin, definitions) {
   await checkAppearance(page, "alarm");
 
   await finding.getByRole("link", { name: "Runbook" }).click();
-  await page.getByRole("heading", { name: "config-drift" }).waitFor();
+  // The runbook is far down on its page.
+  const runbookIsInView = () => {
+    const top = document.querySelector('article [id$="/config-drift"]')?.getBoundingClientRect().top;
+    return top >= 0 && top < innerHeight;
+  };
+  await page.waitForFunction(runbookIsInView);
+  await page.reload();
+  await page.waitForFunction(runbookIsInView);
   await checkAppearance(page, "runbook");
   await page.goBack();
   await admin("settings", { "turn-urls": [] });
-  await page.getByText("The cluster is healthy").waitFor();
+  await page.getByRole("heading", { name: "The cluster is healthy" }).waitFor();
 }
 
 // Adds one alarm of each kind to the status. The button for the clock still calls the real node.
@@ -50,7 +57,7 @@ export async function checkEveryAlarm(page, definitions) {
   await confirm(page, "Reset");
   await page.getByText("The cluster's clock was reset.").waitFor();
   await page.unrouteAll({ behavior: "wait" });
-  await page.getByText("The cluster is healthy").waitFor();
+  await page.getByRole("heading", { name: "The cluster is healthy" }).waitFor();
 }
 
 // Renders every embedded page, and follows every link on it and in `sources`, which is the console's
@@ -80,7 +87,7 @@ export async function checkRunbooks(page, sources) {
 
   await openView(page, "Runbooks");
   await page.getByRole("link", { name: "HeliographNodeDown" }).click();
-  await page.getByRole("link", { name: "Kubernetes equivalents" }).click();
+  await page.getByRole("link", { name: "Kubernetes equivalents" }).first().click();
   await page.getByRole("heading", { name: "Commands on Kubernetes" }).and(page.locator(":focus")).waitFor();
   await checkAppearance(page, "runbook-index");
   await openView(page, "Overview");
