@@ -59,7 +59,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests look for the tag of the previous release.
+          # The steps `upgrade` and `previous_sdks` take the previous release from the history.
           fetch-depth: 0
       - uses: ./.github/actions/setup
       - uses: actions/download-artifact@v5
