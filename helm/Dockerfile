@@ -1,4 +1,4 @@
-# docker build -f helm/Dockerfile -t heliograph:0.3.0-rc.2 .
+# docker build -f helm/Dockerfile -t heliograph:0.3.0-rc.3 .
 FROM rust:1-bookworm AS build
 WORKDIR /src
 RUN rustup target add wasm32-unknown-unknown
