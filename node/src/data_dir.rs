@@ -10,6 +10,10 @@ use std::{
 };
 
 use anyhow::Context as _;
+use heliograph_migrations::{
+    Format,
+    data_dir::{self as formats, IDENTITY_FILE, UnsupportedDataDir},
+};
 use heliograph_storage::{
     Keyring, OwnerMarker, WrongVolume, find_lost_key, keys_match, read_key_record,
 };
@@ -20,9 +24,6 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// The version of the data directory's layout. A node refuses to open a directory with any other
-/// version.
-const FORMAT_VERSION: u32 = 1;
 /// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The directory of `fsck` at the top of a volume. Only root can read it, so a node ignores it.
@@ -37,8 +38,6 @@ const RESTORE_MARKER: &str = "log/restoring";
 /// The name of a file with which the operator allows an initial member to create a cluster. It is
 /// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
 const NEW_CLUSTER_FILE: &str = "new-cluster";
-/// Name of the file that records which node and cluster own the directory.
-const IDENTITY_FILE: &str = "identity.json";
 /// Name of the file with the cluster's settings, which only a member or former member has.
 pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 /// The start of the name of an empty directory, which ends with a number that grows in each run of
@@ -139,17 +138,9 @@ pub(crate) enum DataDirError {
          is complete, and then delete the files `key-record` and `key-record-copy`"
     )]
     CorruptKeyRecord(PathBuf),
-    /// The data directory has a layout version that this release does not support.
-    #[error(
-        "the data directory {path} has format {found}, but this version of heliograph supports \
-         only format {FORMAT_VERSION}; use the version that created it"
-    )]
-    UnsupportedFormat {
-        /// The path of the data directory that has the unsupported layout version.
-        path: PathBuf,
-        /// The unsupported layout version that the data directory has.
-        found: u32,
-    },
+    /// The data directory has a format that this release cannot open.
+    #[error(transparent)]
+    UnsupportedFormat(#[from] UnsupportedDataDir),
 }
 
 /// The node and cluster that own a data directory.
@@ -215,13 +206,6 @@ struct IdentityFile {
     node: u16,
 }
 
-/// Only the `format` field of `identity.json`. It is parsed before the other fields, so that a file
-/// from a newer release is not reported as corrupt.
-#[derive(Deserialize)]
-struct FormatHeader {
-    format: u32,
-}
-
 /// A node's data directory, which this process has opened and locked.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -275,6 +259,7 @@ impl DataDir {
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
+        check_format(path)?;
         check_keys(path, key_dir, true)?;
         let dir = Self::new(path, owner, create_and_lock(path)?);
         if dir.has_data() {
@@ -364,6 +349,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is locked, uninitialized, inaccessible, partly restored or obsolete.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
+        check_format(path)?;
         let identity = read_identity(path)?.ok_or(DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
         check_restore_finished(path)?;
@@ -418,6 +404,18 @@ impl DataDir {
             File::open(dir)?.sync_all()?;
         }
         self.remove_file(NEW_CLUSTER_FILE)
+    }
+
+    /// Records that the directory has at least this format, so that earlier releases refuse it.
+    ///
+    /// # Errors
+    /// Fails if `identity.json` cannot be replaced. The call is safe to repeat.
+    pub(crate) fn record_format(&self, format: Format) -> Result<(), DataDirError> {
+        // Writing a missing file would hide that the volume is gone.
+        match formats::format(&self.path)? {
+            Some(found) if found < format => write_identity(&self.path, self.owner, format),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the directory that holds the files of the Raft log.
@@ -499,6 +497,11 @@ pub(crate) fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64
     Ok(sizes)
 }
 
+/// Fails if `dir` is a data directory in a format that this release cannot open.
+pub(crate) fn check_format(dir: &Path) -> Result<(), DataDirError> {
+    Ok(formats::format(dir).map(drop)?)
+}
+
 /// Fails if a restore into the data directory `dir` has started and has not finished.
 pub(crate) fn check_restore_finished(dir: &Path) -> Result<(), DataDirError> {
     if dir.join(RESTORE_MARKER).exists() {
@@ -526,8 +529,9 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
 /// Creates the directory `dir` if it is missing, and locks it until the returned file is dropped.
 ///
 /// # Errors
-/// Fails if the directory is locked or inaccessible.
+/// Fails if the directory is locked, inaccessible or has an unsupported format.
 pub(crate) fn create_and_lock(dir: &Path) -> Result<File, DataDirError> {
+    check_format(dir)?;
     check_user(dir)?;
     fs_util::create_private_dir(dir).map_err(io_error(dir))?;
     acquire_lock(dir)
@@ -553,10 +557,6 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     let bytes = fs_util::if_exists(std::fs::read(&path)).map_err(io_error(&path))?;
     let Some(bytes) = bytes else { return Ok(None) };
     let corrupt = |source| DataDirError::CorruptIdentity { path: path.clone(), source };
-    let FormatHeader { format } = serde_json::from_slice(&bytes).map_err(corrupt)?;
-    if format != FORMAT_VERSION {
-        return Err(DataDirError::UnsupportedFormat { path: dir.to_owned(), found: format });
-    }
     serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
 }
 
@@ -571,7 +571,8 @@ fn check_or_write_identity(dir: &Path, expected: DataDirOwner) -> Result<(), Dat
     let Some(identity) = read_identity(dir)? else {
         // A wrong identity would lock out the node that owns the stores.
         expected.check_stores(dir)?;
-        return write_identity(dir, expected);
+        // The node may be joining a cluster that has not finished its upgrade.
+        return write_identity(dir, expected, Format::PREVIOUS);
     };
     let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
     let found = DataDirOwner { node: identity.node, cluster_id };
@@ -581,10 +582,10 @@ fn check_or_write_identity(dir: &Path, expected: DataDirOwner) -> Result<(), Dat
     Err(DataDirError::OwnerMismatch { path: dir.to_owned(), found, expected })
 }
 
-fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<(), DataDirError> {
+fn write_identity(dir: &Path, owner: DataDirOwner, format: Format) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY_FILE);
     let cluster_id = hex::encode(owner.cluster_id);
-    let identity = IdentityFile { format: FORMAT_VERSION, cluster_id, node: owner.node };
+    let identity = IdentityFile { format: format.marker(), cluster_id, node: owner.node };
     let json = serde_json::to_string_pretty(&identity).expect("the fields are serializable") + "\n";
     fs_util::write_atomic(&path, json.as_bytes(), FileMode::Public).map_err(io_error(&path))
 }
@@ -698,7 +699,7 @@ mod tests {
             let dir = interrupted_restore();
             let only_copy = dir.path().join("log/only-copy");
             std::fs::create_dir(&only_copy).unwrap();
-            write_identity(dir.path(), identity).unwrap();
+            write_identity(dir.path(), identity, Format::CURRENT).unwrap();
             assert_refused(dir.path());
             assert!(only_copy.exists());
         }
@@ -716,7 +717,7 @@ mod tests {
     fn erase_marker_does_not_apply_to_the_data_of_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
         DataDir::open(dir.path(), OWNER, None).unwrap().erase_at_next_start().unwrap();
-        write_identity(dir.path(), OTHER).unwrap();
+        write_identity(dir.path(), OTHER, Format::CURRENT).unwrap();
         let only_copy = dir.path().join("log/only-copy");
         std::fs::create_dir(&only_copy).unwrap();
         DataDir::open(dir.path(), OTHER, None).unwrap();
@@ -796,11 +797,20 @@ mod tests {
         let identity = dir.path().join(IDENTITY_FILE);
         std::fs::write(&identity, "{\"format\":2,\"shape\":\"new\"}").unwrap();
         let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
-        assert!(matches!(error, DataDirError::UnsupportedFormat { found: 2, .. }), "{error}");
+        assert!(matches!(error, DataDirError::UnsupportedFormat(_)), "{error}");
         for content in ["", "{", "{\"format\":1}"] {
             std::fs::write(&identity, content).unwrap();
             let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
             assert!(matches!(error, DataDirError::CorruptIdentity { .. }), "{error}");
+        }
+    }
+
+    #[test]
+    fn recorded_format_never_goes_back() {
+        let dir = tempfile::tempdir().unwrap();
+        for format in [Format::Three, Format::Three, Format::Two] {
+            DataDir::open(dir.path(), OWNER, None).unwrap().record_format(format).unwrap();
+            assert_eq!(formats::format(dir.path()), Ok(Some(Format::Three)));
         }
     }
 

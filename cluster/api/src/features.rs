@@ -6,8 +6,11 @@
 /// A format or behavior that nodes of an earlier release do not support. Bits are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// A feature without any effect. Tests leave it out to imitate an earlier release.
-    Synthetic = 0,
+    /// The format of 0.3.0-rc.2, which every cluster has enabled.
+    Format2 = 0,
+    /// The format of 0.3.0-rc.3. Without this feature, nodes write and send only format 2, so that
+    /// the operator can go back to 0.3.0-rc.2.
+    Format3 = 1,
 }
 
 impl Feature {
@@ -18,4 +21,4 @@ impl Feature {
 }
 
 /// The mask of all features that this release supports and announces to its peers.
-pub const SUPPORTED_FEATURES: u64 = Feature::Synthetic.bit();
+pub const SUPPORTED_FEATURES: u64 = Feature::Format2.bit() | Feature::Format3.bit();

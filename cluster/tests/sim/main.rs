@@ -330,7 +330,7 @@ fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
             world.check().await;
             assert_eq!(
                 world.features(),
-                [SUPPORTED_FEATURES & !Feature::Synthetic.bit(); 3],
+                [SUPPORTED_FEATURES & !Feature::Format3.bit(); 3],
                 "seed {seed}: new features should stay disabled while a node runs the older release"
             );
             world.crash(older);
@@ -347,7 +347,7 @@ fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
             world.set_release(older, Release::Previous);
             world.start_node(older).await;
             let failure = world.wait_for_failure(older).await;
-            let missing = Feature::Synthetic.bit();
+            let missing = Feature::Format3.bit();
             assert_eq!(failure, NodeFailure::FeaturesMissing { missing });
         });
     });

@@ -134,7 +134,7 @@ pub(crate) struct World {
     /// The mailboxes with which tests across regions measure stalls.
     probe_mailboxes: Vec<regions::ProbeMailbox>,
     boot_count: u64,
-    /// Indexes of the nodes that imitate a previous release, which lacks `Feature::Synthetic`.
+    /// Indexes of the nodes that imitate a previous release, which lacks `Feature::Format3`.
     old_release_nodes: BTreeSet<usize>,
     /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
@@ -269,7 +269,7 @@ impl World {
         let disk = self.disks[index].open(keys).with_sync_delay(random_sync_delay(rng.clone()));
         let mut config = self.config(index);
         let is_old = self.old_release_nodes.contains(&index);
-        let features = SUPPORTED_FEATURES & !if is_old { Feature::Synthetic.bit() } else { 0 };
+        let features = SUPPORTED_FEATURES & !if is_old { Feature::Format3.bit() } else { 0 };
         let announcement = Capabilities::new(self.boot_count, features);
         config.features = announcement.features;
         config.entity_handlers = HandlerRegistry::new([ACCOUNT_HANDLER]).unwrap();

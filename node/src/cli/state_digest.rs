@@ -10,7 +10,7 @@ use heliograph_storage::{FileBlobStore, SledConfig, SledStore, StateStore};
 
 use crate::{
     cli::console::format_json,
-    data_dir::{check_restore_finished, check_user},
+    data_dir::{check_format, check_restore_finished, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -36,6 +36,7 @@ pub(crate) struct StateDigestArgs {
 
 /// Runs `heliograph state-digest`.
 pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
+    check_format(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
     let dir = args.data_dir.join("state");
     // Check that the state directory exists before opening the store, because opening the store
     // would create the directory.

@@ -28,7 +28,9 @@ use heliograph_transport::{
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection, TestHooks, drift::EffectiveConfig},
-    data_dir::{DataDir, DataDirError, DataDirOwner, check_keys, is_member, resolve_key_dir},
+    data_dir::{
+        DataDir, DataDirError, DataDirOwner, check_format, check_keys, is_member, resolve_key_dir,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     fs_util,
@@ -39,6 +41,7 @@ use crate::{
 
 /// Validates the files that the configuration references, without starting the node.
 pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
+    check_format(&config.node.data_dir).or_exit(ExitReason::DataDirectory)?;
     load_identity(config)?;
     self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;

@@ -18,6 +18,7 @@ use super::{
     certificate_reload::CertificateMonitor,
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
+    format_marker,
     host::LocalHost,
     join_status, safe_stop,
     self_issued::{self, IssuerWatch},
@@ -26,7 +27,7 @@ use super::{
 };
 use crate::{
     config::{Config, ShutdownSection, drift::EffectiveConfig},
-    data_dir::{DataDir, is_member},
+    data_dir::{DataDir, check_format, is_member},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     frontends,
     signals::{SignalEvent, Signals},
@@ -138,6 +139,7 @@ async fn start_and_serve(
         cause = serve(&running, config, signals, parent, reload_log_level) => cause,
         never = startup_events::report(&running.node, acme, config, observer) => match never {},
         never = join_status::watch(&running.node, &config.node.data_dir) => match never {},
+        never = format_marker::watch(&running.node, &running.data_dir) => match never {},
         never = running.renew_self_issued(config) => match never {},
     };
     let network = Arc::clone(&running.network);
@@ -199,6 +201,8 @@ async fn finish(
 async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNode, ExitError> {
     let (version, data_dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
     tracing::info!(version, node = config.node.id, %data_dir, "starting");
+    // Even the steps before the directory is opened can change it, for example on a full disk.
+    check_format(&config.node.data_dir).or_exit(ExitReason::DataDirectory)?;
     // Opening the stores can be slow. First run the quick steps that often fail, such as building
     // the frontends and binding the peer port, so that their errors appear early.
     let acme = frontends::build_acme(config);

@@ -10,6 +10,7 @@
 //! - [`disk_recovery`]: waits for a failed disk to recover, then restarts the process.
 //! - [`domain`]: the value of `--domain`.
 //! - [`drift`]: reports configured values that the cluster does not use.
+//! - [`format_marker`]: records the new format when the cluster has finished its upgrade.
 //! - [`host`]: host information for the cluster status.
 //! - [`join_status`]: tells `doctor` why the node cannot join.
 //! - [`parent_watch`]: shuts down when the parent process exits.
@@ -30,6 +31,7 @@ mod disk_limits;
 mod disk_recovery;
 mod domain;
 mod drift;
+mod format_marker;
 mod host;
 mod join_status;
 mod lifecycle;

@@ -58,6 +58,16 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-transport",
         ],
     ),
+    // Only the node uses this crate, so that all other code knows only the current format.
+    (
+        "heliograph-migrations",
+        &[
+            "heliograph-cluster",
+            "heliograph-cluster-api",
+            "heliograph-cluster-state",
+            "heliograph-storage",
+        ],
+    ),
     ("heliograph-websocket", &[]),
     (
         "heliograph-server",
@@ -183,6 +193,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-mesh",
             "heliograph-mesh-sim",
             "heliograph-mesh-wire",
+            "heliograph-migrations",
             "heliograph-mosa",
             "heliograph-mosaic",
             "heliograph-mosaic-client",

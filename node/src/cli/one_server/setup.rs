@@ -77,6 +77,7 @@ pub(super) fn check_acme_names(
 
 fn check_directory(dir: &ServerDir) -> anyhow::Result<()> {
     let path = dir.path();
+    data_dir::check_format(path)?;
     let tls = fs::metadata(dir.tls_dir());
     // Setup creates `tls` first, so other files without it come from somewhere else.
     let has_foreign_files = tls.is_err() && (dir.has_config() || DataDir::is_initialized(path));

@@ -36,6 +36,7 @@ use crate::{
 /// Runs `heliograph verify`.
 pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let dir = &args.dir;
+    data_dir::check_format(dir).or_exit(ExitReason::DataDirectory)?;
     let _lock = acquire_lock(dir).or_exit(ExitReason::DataDirectory)?;
     data_dir::check_restore_finished(dir).or_exit(ExitReason::DataDirectory)?;
     let files = data_dir::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
