@@ -2,19 +2,12 @@
 
 use heliograph_storage::GroupId;
 
-use super::manifest::BACKUP_FORMAT;
 use crate::{ConfigError, recovery::integrity::inspect::group_name};
 
 /// The reason why a restore failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The backup has a format version that this release cannot read.
-    #[error(
-        "the backup has format {0}, but this release reads format {BACKUP_FORMAT}: use the \
-         release that wrote the backup, or a newer one"
-    )]
-    UnsupportedFormat(u32),
     /// The backed-up cluster had features enabled that this release does not support.
     #[error(
         "the backup uses features {0:#x}, which this release does not support: use the release \

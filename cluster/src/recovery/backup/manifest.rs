@@ -6,13 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupStats;
 
-/// Format version of the manifest and of the backup directory.
-pub const BACKUP_FORMAT: u32 = 1;
-
 /// The description of a complete backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The [`BACKUP_FORMAT`] of the release that wrote the backup.
+    /// The marker of the backup's format, which `heliograph_migrations` writes and checks.
     pub format: u32,
     /// The backup's unique id, as 32 hexadecimal digits.
     pub backup_id: String,

@@ -24,6 +24,6 @@ mod stats;
 pub use blobs::ReferencedBlob;
 pub use diverged::{DivergedCopy, has_consistent_shards};
 pub use error::RestoreError;
-pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
-pub use restore::{restore, validate_restore};
+pub use manifest::{Manifest, ManifestGroup};
+pub use restore::{hash_snapshot, read_features, restore, validate_restore, verify_snapshot};
 pub use stats::{BackupStats, ShardRowCounter};

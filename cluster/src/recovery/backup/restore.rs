@@ -10,7 +10,7 @@ use heliograph_storage::{
 use heliograph_transport::NodeId;
 
 use super::{
-    BACKUP_FORMAT, Manifest, ManifestGroup,
+    Manifest, ManifestGroup,
     error::{RestoreError, corrupt_error, map_storage_error, storage_error},
 };
 use crate::{
@@ -71,16 +71,12 @@ pub async fn restore(
     pending.save(stores.log.as_ref()).await.map_err(map_storage_error(METADATA_GROUP))
 }
 
-/// Checks that the manifest is compatible with this release and the new cluster's configuration.
-/// Writes nothing.
+/// Checks that the manifest is compatible with the new cluster's configuration. Writes nothing.
 ///
 /// # Errors
-/// Returns [`RestoreError::UnsupportedFormat`] for an unknown format, [`RestoreError::SameCluster`]
-/// if the cluster id is unchanged, and [`RestoreError::Config`] if the configuration is invalid.
+/// Returns [`RestoreError::SameCluster`] if the cluster id is unchanged, and
+/// [`RestoreError::Config`] if the configuration is invalid.
 pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), RestoreError> {
-    if manifest.format != BACKUP_FORMAT {
-        return Err(RestoreError::UnsupportedFormat(manifest.format));
-    }
     if hex::encode(config.cluster_id) == manifest.cluster_id {
         return Err(RestoreError::SameCluster);
     }
@@ -198,8 +194,7 @@ impl RestorePlan {
         wall_ms: u64,
     ) -> Result<(), RestoreError> {
         let group = GroupId(entry.snapshot.group);
-        let info = find_snapshot(entry, backup)?;
-        verify_digest(entry, backup, &info)?;
+        let info = verify_snapshot(entry, backup)?;
         let old =
             AppliedState::decode(&info.applied).map_err(|error| storage_error(group, error))?;
         let Some(old) = old.log_id else {
@@ -234,6 +229,16 @@ impl RestorePlan {
     }
 }
 
+/// Returns the features that were enabled in the cluster whose snapshots are in `backup`.
+///
+/// # Errors
+/// Fails if the snapshot of the metadata group is missing or unreadable.
+pub fn read_features(backup: &SnapshotStore) -> Result<u64, RestoreError> {
+    let info = backup.current(METADATA_GROUP);
+    let info = info.ok_or_else(|| corrupt_error(METADATA_GROUP, "the snapshot file is missing"))?;
+    Ok(read_topology(backup, &info)?.features)
+}
+
 /// Reads the topology from a snapshot of the metadata group.
 pub(super) fn read_topology(
     backup: &SnapshotStore,
@@ -265,11 +270,29 @@ fn find_snapshot(
     Ok(info)
 }
 
-fn verify_digest(
+/// Returns the backup's snapshot of a group, after checking all of its bytes against the manifest.
+///
+/// # Errors
+/// Returns [`RestoreError::Corrupt`] if the snapshot is missing or differs, and
+/// [`RestoreError::Storage`] if it cannot be read.
+pub fn verify_snapshot(
     entry: &ManifestGroup,
     backup: &SnapshotStore,
-    info: &SnapshotInfo,
-) -> Result<(), RestoreError> {
+) -> Result<SnapshotInfo, RestoreError> {
+    let info = find_snapshot(entry, backup)?;
+    match hash_snapshot(backup, &info)? == entry.blake3 {
+        true => Ok(info),
+        false => {
+            Err(corrupt_error(info.group, "the snapshot file does not match its BLAKE3 checksum"))
+        }
+    }
+}
+
+/// Returns the value of [`ManifestGroup::blake3`] for a snapshot.
+///
+/// # Errors
+/// Fails if the snapshot cannot be read to its end.
+pub fn hash_snapshot(backup: &SnapshotStore, info: &SnapshotInfo) -> Result<String, RestoreError> {
     let mut hasher = blake3::Hasher::new();
     let mut offset = 0;
     while offset < info.bytes {
@@ -281,12 +304,7 @@ fn verify_digest(
         hasher.update(&chunk);
         offset += chunk.len() as u64;
     }
-    match hasher.finalize().to_hex().as_str() == entry.blake3 {
-        true => Ok(()),
-        false => {
-            Err(corrupt_error(info.group, "the snapshot file does not match its BLAKE3 checksum"))
-        }
-    }
+    Ok(hasher.finalize().to_string())
 }
 
 #[cfg(test)]
@@ -362,7 +380,7 @@ mod tests {
             });
         }
         let manifest = Manifest {
-            format: BACKUP_FORMAT,
+            format: 3,
             backup_id: "b".into(),
             release: "0".into(),
             cluster_id: hex::encode(OLD_CLUSTER_ID),
@@ -490,8 +508,6 @@ mod tests {
         };
         let same = Manifest { cluster_id: hex::encode(NEW_CLUSTER_ID), ..manifest.clone() };
         assert!(matches!(restore_error(&same).await, RestoreError::SameCluster));
-        let newer = Manifest { format: BACKUP_FORMAT + 1, ..manifest.clone() };
-        assert!(matches!(restore_error(&newer).await, RestoreError::UnsupportedFormat(_)));
         let mut truncated = manifest.clone();
         truncated.groups.pop();
         assert!(matches!(restore_error(&truncated).await, RestoreError::Corrupt { .. }));

@@ -3,7 +3,7 @@
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, restore},
+    backup::{BackupStats, Manifest, ManifestGroup, restore},
     group_name,
 };
 use heliograph_cluster_api::admin::ClusterAdmin;
@@ -154,7 +154,7 @@ async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
         let groups = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         if let Some(entries) = download_snapshots(&**admin, &groups).await {
             let manifest = Manifest {
-                format: BACKUP_FORMAT,
+                format: 3,
                 backup_id: entries[1].blake3.clone(),
                 release: "0".into(),
                 cluster_id: "another".into(),

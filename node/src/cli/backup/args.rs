@@ -178,7 +178,7 @@ pub(crate) struct RestoreArgs {
     /// The backup to restore.
     #[command(flatten)]
     pub(super) source: SourceArgs,
-    /// Directory in which to store a backup temporarily after downloading it from S3 (default: the
+    /// Directory for a backup that is downloaded from S3 or converted from format 1 (default: the
     /// system's temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
@@ -190,6 +190,12 @@ pub(crate) struct RestoreArgs {
     /// With this option, the command can run before every start of every node.
     #[arg(long, value_name = "ID")]
     pub(crate) only_on_node: Option<u16>,
+    /// Restore a backup of 0.3.0-rc.1 without its groups, as described by the plan with this id
+    ///
+    /// Without this option, the command counts the groups of such a backup, prints the id and
+    /// restores nothing. `heliograph backup verify` prints the same id.
+    #[arg(long, value_name = "ID")]
+    pub(crate) confirm_plan: Option<String>,
     /// Format of the command's output
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,

@@ -65,7 +65,7 @@ pub(super) fn restore_for_server(
 
 /// Runs `heliograph backup restore-ca`.
 pub(super) fn restore(args: &RestoreCaArgs) -> Result<(), ExitError> {
-    let (manifest, keys) = source::read_manifest_and_keys(&args.source)?;
+    let (_, manifest, keys) = source::read_manifest_and_keys(&args.source)?;
     let client_ca = keys
         .client_ca
         .context(

@@ -8,13 +8,14 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_client::{AdminClient, BackupReport};
 use heliograph_cluster::{
     backup::{
-        BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter,
+        BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter, read_features,
     },
     group_name,
 };
 use heliograph_cluster_api::admin::{
     AlarmKind, BackupSnapshot, BlobChunkRef, ClusterStatus, PendingSnapshot,
 };
+use heliograph_migrations::Format;
 use heliograph_storage::{BlobStore as _, GroupId, SnapshotStore};
 use indicatif::HumanBytes;
 
@@ -202,8 +203,9 @@ async fn write_backup(
     }
     let mut total = BackupStats::default();
     groups.iter().for_each(|group| total.merge(&group.stats));
+    let features = read_features(&backup.snapshots).or_exit(ExitReason::DataDirectory)?;
     let manifest = Manifest {
-        format: BACKUP_FORMAT,
+        format: Format::of_cluster(features).marker(),
         backup_id: hex::encode(random::bytes::<16>()),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cluster_id.to_owned(),

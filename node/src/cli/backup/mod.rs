@@ -6,6 +6,7 @@
 //! - [`s3`]: transfers to and from an S3-compatible object store.
 //! - [`retention`]: timestamped backups, and deletion of the oldest and the failed ones.
 //! - [`source`]: opens an existing backup.
+//! - [`convert`]: converts a backup of format 1.
 //! - [`client_ca`]: backs up and restores the CA that clients trust.
 //! - [`check`]: looks for the backups of an earlier cluster.
 //! - [`create`]: backs up a running cluster through the admin API.
@@ -15,6 +16,7 @@
 mod args;
 mod check;
 mod client_ca;
+mod convert;
 mod create;
 mod directory;
 mod diverged;

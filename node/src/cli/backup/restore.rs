@@ -1,14 +1,19 @@
 //! `heliograph restore`: restores one node of a new cluster from a backup.
 
 use heliograph_cluster::backup::{self, Manifest, RestoreError};
-use heliograph_cluster_api::Env;
+use heliograph_cluster_api::admin::check_plan;
 use serde::Serialize;
 
-use super::{args::RestoreArgs, client_ca, source::OpenBackup};
+use super::{
+    args::RestoreArgs,
+    client_ca,
+    convert::{ConversionPlan, ConversionReport},
+    source::OpenBackup,
+};
 use crate::{
     cli::{
         cluster::UNDONE,
-        console::{self, format_timestamp, plural, print_result},
+        console::{self, OutputFormat, format_timestamp, plural, print_result},
         runtime::block_on,
     },
     config::Config,
@@ -26,6 +31,14 @@ struct RestoreOutput<'a> {
     manifest: &'a Manifest,
     ended: [&'static str; 2],
     undone: &'static [&'static str],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conversion: Option<&'a ConversionReport>,
+}
+
+/// The JSON output of a `restore` that needs a confirmation.
+#[derive(Serialize)]
+struct UnconfirmedOutput<'a> {
+    conversion: &'a ConversionReport,
 }
 
 /// Runs `heliograph restore`.
@@ -46,9 +59,14 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         result => result.or_exit(ExitReason::DataDirectory)?,
     };
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
-    let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
-    backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
+    backup::validate_restore(&source.manifest, &cluster).map_err(to_exit_error)?;
+    // The data directory has no stores yet, so a refused or interrupted conversion can be repeated.
+    let plan = ConversionPlan::new(&source, to_exit_error)?;
+    let conversion = plan.as_ref().map(|plan| &plan.report);
+    conversion.map_or(Ok(()), |report| check_confirmed(args, report))?;
+    let converted = plan.as_ref().map(|plan| plan.run(args.scratch.as_deref())).transpose()?;
+    let ((manifest, store), blobs) = (source.contents(converted.as_ref()), source.blobs());
     let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir, false)?;
     let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
     let bar = console::progress_bar(template, manifest.groups.len() as u64);
@@ -57,7 +75,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
             bar.set_message(group.to_owned());
             bar.inc(1);
         };
-        let now_ms = Env::system().clock.wall_ms();
+        let now_ms = config.test_hooks.env().clock.wall_ms();
         let result =
             backup::restore(manifest, store, blobs, &cluster, &stores, now_ms, progress).await;
         stores.log.close();
@@ -69,12 +87,25 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let output = RestoreOutput {
         node: config.node.id,
         cluster_id: &config.cluster.id,
-        manifest,
+        manifest: &source.manifest,
         ended: ["named admin tokens", "console sessions"],
         undone: &UNDONE,
+        conversion,
     };
-    print_result(args.output, &output, text_report(manifest, &config));
+    print_result(args.output, &output, text_report(&source.manifest, conversion, &config));
     Ok(())
+}
+
+/// Fails if the conversion loses data, unless the operator has confirmed that.
+fn check_confirmed(args: &RestoreArgs, conversion: &ConversionReport) -> Result<(), ExitError> {
+    let Some((id, warning)) = conversion.plan_id.clone().zip(conversion.warning()) else {
+        return Ok(());
+    };
+    let result = check_plan(id, args.confirm_plan.as_deref(), warning);
+    if result.is_err() && args.output == OutputFormat::Json {
+        console::print_json(&UnconfirmedOutput { conversion });
+    }
+    result.or_exit(ExitReason::Configuration)
 }
 
 /// Prints the reason why `--only-on-node` excludes this node.
@@ -90,7 +121,11 @@ fn to_exit_error(error: RestoreError) -> ExitError {
     ExitError::new(reason, error)
 }
 
-fn text_report(manifest: &Manifest, config: &Config) -> String {
+fn text_report(
+    manifest: &Manifest,
+    conversion: Option<&ConversionReport>,
+    config: &Config,
+) -> String {
     let next_step = match config.cluster.members.len() {
         0 => {
             "Start all nodes, the others with empty data directories. Then run\n\
@@ -100,11 +135,12 @@ fn text_report(manifest: &Manifest, config: &Config) -> String {
         _ => "Start all nodes, the others with empty data directories. They copy this node's data.",
     };
     let total = manifest.total;
+    let converted = conversion.map(ConversionReport::text).unwrap_or_default();
     let started = format_timestamp(manifest.started_ms / 1000);
     let finished = format_timestamp(manifest.finished_ms / 1000);
     format!(
         "Restored node {} of cluster {} with {} groups from backup {}.\nThe backup was taken \
-         from cluster {} at {started}.\nIt contains {} in {}.\n\nMAY \
+         from cluster {} at {started}.\nIt contains {} in {}.\n\n{converted}MAY \
          BE DELIVERED AGAIN: up to {}, if acknowledged after \
          {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
          some from\nwhile the backup was running. Senders do not resend messages that were \

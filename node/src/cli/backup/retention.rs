@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use heliograph_migrations::backup::{self, ManifestError};
 
 use super::{
     directory::{self, MANIFEST_FILE, OWNER_FILE},
@@ -104,7 +105,8 @@ impl BackupRepository {
     }
 
     /// Deletes the complete backups of `cluster`, except for the `keep` most recent ones. Other
-    /// clusters may store backups in the same location.
+    /// clusters may store backups in the same location. A backup in an unknown format is neither
+    /// counted nor deleted, because a newer release took it.
     ///
     /// Returns the last error, if a deletion fails. The next run retries that deletion.
     pub(super) async fn prune(
@@ -117,7 +119,11 @@ impl BackupRepository {
         for (name, is_complete) in self.list().await? {
             // A backup can have a timestamp in the future if a clock was wrong. Until that time
             // arrives, the backup does not count toward `keep` and is not deleted.
-            if is_complete && name.as_str() <= newest && self.owns(cluster, &name).await? {
+            if is_complete
+                && name.as_str() <= newest
+                && self.owns(cluster, &name).await?
+                && !self.has_unknown_format(&name).await?
+            {
                 names.push(name);
             }
         }
@@ -164,11 +170,21 @@ impl BackupRepository {
 
     /// Returns the cluster that the backup `name` was taken from, or nothing if it is unknown.
     async fn owner(&self, name: &str) -> Result<Vec<u8>, ExitError> {
-        let owner = match self {
-            Self::Directory(dir) => fs::read(dir.join(name).join(OWNER_FILE)).ok(),
-            Self::S3(bucket) => bucket.join(name).read(OWNER_FILE).await?,
+        self.read(name, OWNER_FILE).await
+    }
+
+    async fn has_unknown_format(&self, name: &str) -> Result<bool, ExitError> {
+        let format = backup::format(&self.read(name, MANIFEST_FILE).await?);
+        Ok(matches!(format, Err(ManifestError::Unknown { .. })))
+    }
+
+    /// Returns the content of a small file of the backup `name`, or nothing if it is missing.
+    async fn read(&self, name: &str, file: &str) -> Result<Vec<u8>, ExitError> {
+        let content = match self {
+            Self::Directory(dir) => fs::read(dir.join(name).join(file)).ok(),
+            Self::S3(bucket) => bucket.join(name).read(file).await?,
         };
-        Ok(owner.unwrap_or_default())
+        Ok(content.unwrap_or_default())
     }
 }
 
@@ -240,6 +256,19 @@ mod tests {
         repository.prune(2, &day(6), "a").await.unwrap();
         assert_eq!(names(&repository).await, [2, 4, 5, 6, 7].map(day));
         assert!(dir.path().join("before-the-flood").exists());
+    }
+
+    #[tokio::test]
+    async fn prune_neither_deletes_nor_counts_backups_of_unknown_formats() {
+        let dir = tempfile::tempdir().unwrap();
+        for (format, number) in [4, 1, 3, 4, 3].into_iter().zip(1..) {
+            create_backup(dir.path(), &day(number), "a", false);
+            let manifest = format!(r#"{{"format": {format}}}"#);
+            fs::write(dir.path().join(day(number)).join(MANIFEST_FILE), manifest).unwrap();
+        }
+        let repository = BackupRepository::open(dir.path()).unwrap();
+        repository.prune(2, &day(5), "a").await.unwrap();
+        assert_eq!(names(&repository).await, [1, 3, 4, 5].map(day));
     }
 
     #[tokio::test]

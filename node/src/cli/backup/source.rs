@@ -3,13 +3,17 @@
 use std::{fs, path::Path};
 
 use anyhow::Context as _;
-use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest, RestoreError};
+use heliograph_cluster::backup::Manifest;
+use heliograph_migrations::{
+    Format,
+    backup::{self, ManifestError},
+};
 use heliograph_storage::{BlobStore, FileBlobStore, SnapshotStore};
-use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{
     args::SourceArgs,
+    convert::ConvertedBackup,
     directory::{self, BLOBS_DIR, GROUPS_DIR, KEYS_FILE, MANIFEST_FILE},
     keys::BackupKeys,
     retention::BackupRepository,
@@ -22,17 +26,12 @@ use crate::{
     pki::ca::CertifiedKeyPem,
 };
 
-/// Only the format version in a backup's `manifest.json`. It is parsed before anything else, so that
-/// a backup from a newer release is not reported as corrupt.
-#[derive(Deserialize)]
-struct FormatHeader {
-    format: u32,
-}
-
 /// A complete backup that is open for reading.
 pub(super) struct OpenBackup {
     /// The manifest, which matches the hash in the backup's keys.
     pub(super) manifest: Manifest,
+    /// The format of the rows in the snapshots.
+    pub(super) format: Format,
     /// One snapshot per Raft group.
     pub(super) snapshots: SnapshotStore,
     /// The CA that the clients of the backed-up cluster trust.
@@ -47,7 +46,7 @@ impl OpenBackup {
     /// Opens a backup without modifying it. A backup in S3 is downloaded to `scratch`, after the
     /// private key has been checked.
     pub(super) fn open(args: &SourceArgs, scratch: Option<&Path>) -> Result<Self, ExitError> {
-        let (manifest, keys) = read_manifest_and_keys(args)?;
+        let (format, manifest, keys) = read_manifest_and_keys(args)?;
         let download = |bucket: S3Location| {
             let dir = directory::create_scratch_dir(scratch, "heliograph-download-")?;
             block_on(bucket.download(dir.path())).map(|()| dir)
@@ -61,7 +60,17 @@ impl OpenBackup {
         let blobs = blobs.exists().then(|| FileBlobStore::open_read_only(&blobs)).transpose();
         let blobs =
             blobs.context("cannot open the backup's blobs").or_exit(ExitReason::DataDirectory)?;
-        Ok(Self { manifest, snapshots, client_ca: keys.client_ca, blobs, _download: download })
+        let client_ca = keys.client_ca;
+        Ok(Self { manifest, format, snapshots, client_ca, blobs, _download: download })
+    }
+
+    /// Returns the manifest and the snapshots to restore, which are those of `converted` if it is
+    /// given.
+    pub(super) fn contents<'a>(
+        &'a self,
+        converted: Option<&'a ConvertedBackup>,
+    ) -> (&'a Manifest, &'a SnapshotStore) {
+        converted.map_or((&self.manifest, &self.snapshots), |it| (&it.manifest, &it.snapshots))
     }
 
     /// Returns the backup's blobs, if it has any.
@@ -70,22 +79,21 @@ impl OpenBackup {
     }
 }
 
-/// Reads a backup's manifest and decrypts its keys, and checks that they belong together.
+/// Reads a backup's format and manifest, decrypts its keys, and checks that they belong together.
 pub(super) fn read_manifest_and_keys(
     args: &SourceArgs,
-) -> Result<(Manifest, BackupKeys), ExitError> {
+) -> Result<(Format, Manifest, BackupKeys), ExitError> {
     let (manifest, keys) = block_on(async {
         let Some(manifest) = read_file(&args.from, MANIFEST_FILE).await? else {
             return Err(incomplete_error(&args.from).await?);
         };
         Ok((manifest, read_file(&args.from, KEYS_FILE).await?))
     })?;
-    let invalid = "the backup is corrupt: manifest.json is invalid";
-    let FormatHeader { format } =
-        serde_json::from_slice(&manifest).context(invalid).or_exit(ExitReason::Corruption)?;
-    if format != BACKUP_FORMAT {
-        return Err(RestoreError::UnsupportedFormat(format)).or_exit(ExitReason::Configuration);
-    }
+    // Check the format first, so that a backup of a newer release is not reported as corrupt.
+    let format = backup::format(&manifest).map_err(|error| match error {
+        ManifestError::Invalid => ExitError::new(ExitReason::Corruption, error),
+        ManifestError::Unknown { .. } => ExitError::new(ExitReason::Configuration, error),
+    })?;
     let keys = keys.context("the backup is corrupt: keys.age is missing");
     let keys = BackupKeys::decrypt(&keys.or_exit(ExitReason::Corruption)?, &args.private_key_file)?;
     if keys.manifest_blake3 != blake3::hash(&manifest).to_hex().as_str() {
@@ -95,8 +103,8 @@ pub(super) fn read_manifest_and_keys(
             args.from.display()
         ));
     }
-    let manifest = serde_json::from_slice(&manifest).context(invalid);
-    Ok((manifest.or_exit(ExitReason::Corruption)?, keys))
+    let manifest = serde_json::from_slice(&manifest).context(ManifestError::Invalid);
+    Ok((format, manifest.or_exit(ExitReason::Corruption)?, keys))
 }
 
 /// Reads a small file of the backup at `location`. Returns `None` if the file does not exist.

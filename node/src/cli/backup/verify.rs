@@ -8,7 +8,12 @@ use heliograph_cluster::{
 use heliograph_storage::MemoryKeyDisk;
 use serde::Serialize;
 
-use super::{args::VerifyBackupArgs, directory, source::OpenBackup};
+use super::{
+    args::VerifyBackupArgs,
+    convert::{ConversionPlan, ConversionReport},
+    directory,
+    source::OpenBackup,
+};
 use crate::{
     cli::{
         console::{self, plural, print_result},
@@ -25,11 +30,15 @@ use crate::{
 struct VerifyOutput<'a> {
     manifest: &'a Manifest,
     has_client_ca: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conversion: Option<&'a ConversionReport>,
 }
 
 /// Runs `heliograph backup verify`.
 pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
+    let plan = ConversionPlan::new(&source, to_exit_error)?;
+    let converted = plan.as_ref().map(|plan| plan.run(args.scratch.as_deref())).transpose()?;
     let scratch = directory::create_scratch_dir(args.scratch.as_deref(), "heliograph-verify-")?;
     let cluster_id = random::bytes::<16>();
     // A cluster of one node has a replica of every group, so the restore reads the whole backup.
@@ -41,7 +50,7 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     let keys = serve::open_memory_keyring(&MemoryKeyDisk::new()).context("cannot create a key")?;
     let stores = serve::open_stores_with_keys(&TestHooks::default(), &dir, keys)
         .or_exit(ExitReason::DataDirectory)?;
-    let (manifest, snapshots) = (&source.manifest, &source.snapshots);
+    let (manifest, snapshots) = source.contents(converted.as_ref());
     let bar = console::progress_bar("{bar:30} {pos} of {len} groups", manifest.groups.len() as u64);
     block_on(async {
         let progress = |_: &str| bar.inc(1);
@@ -53,8 +62,9 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
         result.map_err(to_exit_error)
     })?;
     bar.finish_and_clear();
-    let has_client_ca = source.client_ca.is_some();
-    let text = format!(
+    let (manifest, has_client_ca) = (&source.manifest, source.client_ca.is_some());
+    let conversion = plan.as_ref().map(|plan| &plan.report);
+    let mut text = format!(
         "Backup {} can be restored.\nIt was taken from cluster {} at {}.\nIt contains {}, {}, \
          {} and {} client CA.",
         manifest.backup_id,
@@ -65,7 +75,11 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
         plural(manifest.total.messages, "message"),
         if has_client_ca { "the" } else { "no" }
     );
-    print_result(args.output, &VerifyOutput { manifest, has_client_ca }, text);
+    if let Some((id, warning)) = conversion.and_then(|it| it.plan_id.as_ref().zip(it.warning())) {
+        text +=
+            &format!("\nHowever, {warning}.\nTo accept that, restore with --confirm-plan {id}.");
+    }
+    print_result(args.output, &VerifyOutput { manifest, has_client_ca, conversion }, text);
     Ok(())
 }
 
