@@ -237,6 +237,9 @@ restore:
   # PersistentVolumeClaim that holds the backup, if you restore from a volume. All pods must be able
   # to mount it at once, and the pods' user must be able to read it.
   claimName: ""
+  # To restore a backup of 0.3.0-rc.1 without its groups: the id that `heliograph backup verify` or
+  # the container `restore` has printed.
+  confirmPlan: ""
 
 # The S3-compatible object store for backups and restores. For workload identity, see
 # docs/guides/backup.md.

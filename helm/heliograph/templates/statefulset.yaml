@@ -78,7 +78,7 @@ spec:
       initContainers:
         - name: restore
           {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
-          args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--private-key-file", "/restore/key/private-key", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
+          args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--private-key-file", "/restore/key/private-key", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"{{ with .Values.restore.confirmPlan }}, "--confirm-plan", {{ quote . }}{{ end }}]
           {{- with .Values.restore.secretName }}
           envFrom:
             - secretRef: { name: {{ . | quote }}, optional: true }

@@ -91,7 +91,10 @@ pub(crate) fn all_features_values() -> Value {
         },
         "chaos": { "enabled": true },
         "clusterId": "ab".repeat(16),
-        "restore": { "from": "s3://a/b/c", "secretName": "store", "privateKeySecretName": "k" },
+        "restore": {
+            "from": "s3://a/b/c", "secretName": "store", "privateKeySecretName": "k",
+            "confirmPlan": "plan-5f0c2a9be1d4",
+        },
         "admissionPolicy": { "enabled": false },
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "service": { "type": "LoadBalancer", "port": 443, "annotations": { "a": "b" } },
