@@ -34,7 +34,16 @@ impl NodeProcess {
         config: impl AsRef<Path>,
         settings: &[(&str, &str)],
     ) -> Self {
-        let mut command = support::command();
+        Self::start_command(support::command(), log, config, settings)
+    }
+
+    /// Like [`Self::start_with_env`], for a `heliograph` command that may run another binary.
+    pub(crate) fn start_command(
+        mut command: Command,
+        log: &Path,
+        config: impl AsRef<Path>,
+        settings: &[(&str, &str)],
+    ) -> Self {
         command.args(["serve", "--config"]).arg(config.as_ref()).envs(settings.iter().copied());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(log).unwrap());
         Self { process: TestProcess(command.spawn().unwrap()), command, log: log.to_owned() }

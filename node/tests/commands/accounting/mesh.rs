@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Read as _, Write as _},
-    net::{Shutdown, TcpStream},
+    net::{Shutdown, SocketAddr, TcpStream},
     sync::mpsc,
     thread,
 };
@@ -20,11 +20,13 @@ use serde_json::{Value, json};
 
 use super::tour::{SECRET, Tour, field, filler, public_key, sign_challenge, unknown_ids};
 
-const GATEWAY: NodeNum = NodeNum(0xa001);
-const RADIO: NodeNum = NodeNum(0xb002);
+pub(crate) const GATEWAY: NodeNum = NodeNum(0xa001);
+pub(crate) const RADIO: NodeNum = NodeNum(0xb002);
+/// The first byte of an MQTT CONNECT packet.
+const CONNECT: u8 = 0x10;
 
 /// A gateway's MQTT connection. A thread acknowledges every packet that the node publishes.
-struct Gateway<'a> {
+pub(crate) struct Gateway<'a> {
     tour: &'a Tour,
     stream: TcpStream,
     /// The bodies of the node's responses.
@@ -32,12 +34,14 @@ struct Gateway<'a> {
 }
 
 /// A web user.
-struct Account {
-    token: String,
-    number: NodeNum,
+#[derive(Clone)]
+pub(crate) struct Account {
+    pub(crate) token: String,
+    pub(crate) number: NodeNum,
 }
 
-pub(super) fn run(tour: &Tour) {
+/// Runs the tour, and returns the account that remains and the password of the gateway.
+pub(crate) fn run(tour: &Tour) -> (Account, String) {
     let added = tour.operate(&format!("mesh gateway add {GATEWAY} --output json"));
     let gateway = Gateway::connect(tour, &field(&added, "password"));
     let key = SecretKey::new([1; 32]);
@@ -67,11 +71,12 @@ pub(super) fn run(tour: &Tour) {
 
     // This request comes last, because the webhook's calls continue in the background.
     let text = |id| json!({"target_node_id": RADIO, "message_id": id, "text": "hello"});
-    let messages = Vec::from_iter(unknown_ids(100).into_iter().map(text));
+    let messages = Vec::from_iter(unknown_ids(tour.count(100)).into_iter().map(text));
     tour.call(&ann.token, "POST mesh/messages/bulk", json!({"messages": messages}));
+    (ann, field(&added, "password"))
 }
 
-fn sign_in(tour: &Tour, name: &'static str, seed: u8) -> Account {
+pub(crate) fn sign_in(tour: &Tour, name: &'static str, seed: u8) -> Account {
     let key = STANDARD.encode(public_key(name)).replace('+', "%2B");
     let challenge = tour.get("", &format!("GET mesh/auth/challenge?public_key={key}"));
     let signed_in = tour.call("", "POST mesh/auth/token", sign_challenge(name, &challenge));
@@ -172,15 +177,36 @@ fn string(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_be_bytes()[..], text.as_bytes()].concat()
 }
 
+/// Encodes an MQTT packet of less than 16 KiB.
+fn packet(header: u8, body: &[u8]) -> Vec<u8> {
+    let [high, low] = [body.len() / 128, body.len() % 128].map(|it| u8::try_from(it).unwrap());
+    let head = if high == 0 { vec![header, low] } else { vec![header, low | 0x80, high] };
+    [&head[..], body].concat()
+}
+
+/// Returns the body of the gateway's CONNECT packet.
+fn login(password: &str) -> Vec<u8> {
+    let id = string(&GATEWAY.to_string());
+    [b"\0\x04MQTT\x04\xc2\0\0".to_vec(), id.clone(), id, string(password)].concat()
+}
+
+/// Returns `true` if the MQTT listener at `address` lets the gateway log in with `password`.
+pub(crate) fn accepts_password(address: SocketAddr, password: &str) -> bool {
+    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), [0; 4]);
+    stream.set_read_timeout(Some(secs(60))).unwrap();
+    stream.write_all(&packet(CONNECT, &login(password))).unwrap();
+    stream.read_exact(&mut response).unwrap();
+    response == [0x20, 2, 0, 0]
+}
+
 impl<'a> Gateway<'a> {
-    fn connect(tour: &'a Tour, password: &str) -> Self {
+    pub(crate) fn connect(tour: &'a Tour, password: &str) -> Self {
         let (stream, (sender, responses)) =
             (TcpStream::connect(tour.mqtt).unwrap(), mpsc::channel());
         let reader = stream.try_clone().unwrap();
         thread::spawn(move || while read_packet(&reader, &sender).is_ok() {});
-        let (gateway, id) = (Self { tour, stream, responses }, string(&GATEWAY.to_string()));
-        let login = [b"\0\x04MQTT\x04\xc2\0\0".to_vec(), id.clone(), id, string(password)];
-        assert_eq!(gateway.exchange("CONNECT", 0x10, &login.concat()), [0, 0]);
+        let gateway = Self { tour, stream, responses };
+        assert_eq!(gateway.exchange("CONNECT", CONNECT, &login(password)), [0, 0]);
         for filter in ["msh/2/e/LongFast/+", "msh/2/e/PKI/+", "mesh/outbound/+"] {
             gateway.exchange("SUBSCRIBE", 0x82, &[vec![0, 1], string(filter), vec![1]].concat());
         }
@@ -188,22 +214,20 @@ impl<'a> Gateway<'a> {
     }
 
     /// Publishes a packet that the gateway has received on the default channel.
-    fn hear(&self, from: NodeNum, to: NodeNum, id: u32, data: &Data) {
+    pub(crate) fn hear(&self, from: NodeNum, to: NodeNum, id: u32, data: &Data) {
         let channel = Channel::new("LongFast", &[1]).unwrap();
         let envelope = PacketBuilder::new(from, to, id).channel_envelope(&channel, data, GATEWAY);
         self.publish(&format!("msh/2/e/LongFast/{GATEWAY}"), &envelope.to_bytes());
     }
 
-    fn publish(&self, topic: &str, payload: &[u8]) {
+    pub(crate) fn publish(&self, topic: &str, payload: &[u8]) {
         self.exchange(topic, 0x32, &[string(topic), vec![0, 2], payload.to_vec()].concat());
     }
 
     /// Sends an MQTT packet, and returns the body of the response.
     fn exchange(&self, name: &str, header: u8, body: &[u8]) -> Vec<u8> {
-        let [high, low] = [body.len() / 128, body.len() % 128].map(|it| u8::try_from(it).unwrap());
-        let head = if high == 0 { vec![header, low] } else { vec![header, low | 0x80, high] };
         self.tour.measure((&format!("MQTT {name}"), true), || {
-            (&self.stream).write_all(&[&head[..], body].concat()).unwrap();
+            (&self.stream).write_all(&packet(header, body)).unwrap();
             self.responses.recv_timeout(secs(60)).expect(name)
         })
     }

@@ -2,23 +2,25 @@
 //!
 //! The tests share one *tour*, which runs every operation of the public API on a new node. Add each
 //! new operation or row type to the tour of its frontend. The tests fail until then.
+//!
+//! The fixtures of the module `past_formats` start from a compact run of the same tour.
 
-mod mesh;
-mod mosa;
-mod mosaic;
+pub(crate) mod mesh;
+pub(crate) mod mosa;
+pub(crate) mod mosaic;
 #[path = "../../repository/row_types.rs"]
 mod row_types;
 #[path = "../../repository/sources.rs"]
 mod sources;
 mod storage;
-mod tour;
+pub(crate) mod tour;
 mod work;
 
-use self::tour::Tour;
+use self::tour::{Tour, TourOptions};
 
 /// Starts a node and runs the tours of all frontends.
 fn run_tour() -> Tour {
-    let tour = Tour::start();
+    let tour = Tour::start(TourOptions::default());
     mosa::run(&tour);
     mosaic::run(&tour);
     mesh::run(&tour);

@@ -21,14 +21,15 @@ const LARGE_BYTES: usize = 300_000;
 
 /// The part of a group that the tour needs for its next request.
 #[derive(Default)]
-struct Group {
-    id: String,
+pub(crate) struct Group {
+    pub(crate) id: String,
     roster_length: usize,
     roster_head: [u8; 32],
-    epoch: u64,
+    pub(crate) epoch: u64,
 }
 
-pub(super) fn run(tour: &Tour) {
+/// Runs the tour, and returns the API keys of `alice` and `bob` and their group.
+pub(crate) fn run(tour: &Tour) -> ([String; 2], Group) {
     let [alice, bob] = ["alice", "bob"].map(|device| register(tour, device, json!({})));
     exercise_credentials(tour);
     exercise_settings(tour, &alice, &bob);
@@ -37,15 +38,16 @@ pub(super) fn run(tour: &Tour) {
     exercise_users(tour, &alice, &bob);
     let group = exercise_group(tour, &alice, &bob);
     exercise_websocket(tour, &alice, &group);
+    ([alice, bob], group)
 }
 
-fn signed(tour: &Tour, device: &str, fields: Value) -> Value {
+pub(crate) fn signed(tour: &Tour, device: &str, fields: Value) -> Value {
     let challenge = tour.get("", &format!("GET auth/challenge?device_id={device}"));
     merge(sign_challenge(device, &challenge), fields)
 }
 
 /// Registers a device and returns its API key.
-fn register(tour: &Tour, device: &str, fields: Value) -> String {
+pub(crate) fn register(tour: &Tour, device: &str, fields: Value) -> String {
     let body = signed(tour, device, merge(json!({"device_id": device}), fields));
     field(&tour.call("", "POST auth/register", body), "api_key")
 }
@@ -73,7 +75,7 @@ fn exercise_credentials(tour: &Tour) {
 }
 
 fn exercise_settings(tour: &Tour, alice: &str, bob: &str) {
-    let policy = json!({"accept": "known", "written_to": unknown_ids(1000)});
+    let policy = json!({"accept": "known", "written_to": unknown_ids(tour.count(1000))});
     for (path, body) in [
         ("contacts/policy", policy),
         ("contacts/carol", json!({"state": "blocked"})),
@@ -92,23 +94,23 @@ fn message(recipient: &str, id: &str, bytes: usize) -> Value {
 }
 
 /// Returns the largest acknowledgment, in which only the last id belongs to a message.
-fn acknowledgment(id: &str) -> Value {
-    let ids = [unknown_ids(999), vec![id.to_owned()]].concat();
+fn acknowledgment(tour: &Tour, id: &str) -> Value {
+    let ids = [unknown_ids(tour.count(999)), vec![id.to_owned()]].concat();
     json!({"message_ids": ids})
 }
 
 fn exercise_messages(tour: &Tour, alice: &str, bob: &str) {
-    let send = "POST messages/send";
-    for (id, bytes) in [("read", 9), ("canceled", 9), ("small", 9), ("large", LARGE_BYTES)] {
+    let (send, large) = ("POST messages/send", tour.size(LARGE_BYTES));
+    for (id, bytes) in [("read", 9), ("canceled", 9), ("small", 9), ("large", large)] {
         tour.call(alice, send, message("bob", id, bytes));
     }
-    tour.fail(alice, send, 409, message("bob", "large", LARGE_BYTES + 1));
+    tour.fail(alice, send, 409, message("bob", "large", large + 1));
     tour.call(alice, send, message("unregistered", "lost", 9));
     tour.get(alice, "GET messages/small/status?recipient_id=bob");
     tour.get(alice, "DELETE messages/canceled?recipient_id=bob");
     tour.get(bob, "GET messages/receive/bob");
     tour.open_stream(bob, "/api/v1/messages/stream");
-    tour.call(bob, "POST messages/acknowledge", acknowledgment("read"));
+    tour.call(bob, "POST messages/acknowledge", acknowledgment(tour, "read"));
 }
 
 fn exercise_files(tour: &Tour, alice: &str, bob: &str) {
@@ -117,12 +119,12 @@ fn exercise_files(tour: &Tour, alice: &str, bob: &str) {
         let body = json!({"recipient_id": recipient, "message_id": id, "file_data": filler(bytes)});
         field(&tour.call(alice, "POST files/send", body), "file_id")
     };
-    tour.get(bob, &format!("GET files/{}", send("bob", LARGE_BYTES)));
+    tour.get(bob, &format!("GET files/{}", send("bob", tour.size(LARGE_BYTES))));
     send("unregistered", 9);
     for (id, chunks) in [("abandoned", 2), ("unaddressed", 1), ("shared", 1)] {
         let chunk = json!({
             "message_id": id, "chunk_index": 0, "total_chunks": chunks,
-            "chunk_data": filler(LARGE_BYTES),
+            "chunk_data": filler(tour.size(LARGE_BYTES)),
         });
         tour.call(alice, "POST files/chunk", chunk);
     }
@@ -133,7 +135,7 @@ fn user_key(user: &str) -> Vec<u8> {
     public_key(&format!("user {user}"))
 }
 
-fn user_id(user: &str) -> String {
+pub(crate) fn user_id(user: &str) -> String {
     URL_SAFE_NO_PAD.encode(user_key(user))
 }
 
@@ -156,7 +158,8 @@ fn exercise_users(tour: &Tour, alice: &str, bob: &str) {
         tour.call(key, &format!("POST users/{}/devices", user_id(user)), body);
     };
     for (key, name) in [(alice, "alice"), (bob, "bob")] {
-        let packages = Vec::from_iter(unknown_ids(100).iter().map(|id| STANDARD.encode(id)));
+        let ids = unknown_ids(tour.count(100));
+        let packages = Vec::from_iter(ids.iter().map(|id| STANDARD.encode(id)));
         let stock = json!({"single_use": packages, "last_resort": filler(9)});
         tour.call(key, "PUT key-packages", stock);
         upload(key, name, &[name.to_owned()], "addition");
@@ -165,18 +168,31 @@ fn exercise_users(tour: &Tour, alice: &str, bob: &str) {
     let devices = [unknown_ids(255), vec!["bob".to_owned()]].concat();
     tour.call(alice, "POST key-packages/claim", json!({"devices": devices}));
 
-    upload(alice, "unknown-0", &unknown_ids(256), "addition");
+    upload(alice, "unknown-0", &unknown_ids(tour.count(256)), "addition");
     upload(&register(tour, "bob-2", json!({})), "bob", &["bob-2".to_owned()], "addition");
     upload(bob, "bob", &["bob-2".to_owned()], "removal");
     tour.alias(&user_id("bob"), "bob");
     let users = Vec::from_iter(unknown_ids(32).iter().map(|id| json!({"user": user_id(id)})));
     tour.call(alice, "POST users/lookup", json!({"users": users}));
     let backups = format!("users/{}/backups", user_id("alice"));
-    tour.call(alice, &format!("PUT {backups}"), json!({"backup": filler(48 << 10)}));
+    tour.call(alice, &format!("PUT {backups}"), json!({"backup": filler(tour.size(48 << 10))}));
     tour.get(alice, &format!("GET {backups}"));
 }
 
+/// Returns the record in which a user adds the device of the same name.
+fn addition(name: &str) -> Vec<u8> {
+    device_record(name, name, "addition")
+}
+
 impl Group {
+    /// Creates a group whose only member is the user with the name of the device.
+    pub(crate) fn found(tour: &Tour, (device, key): (&str, &str)) -> Self {
+        let (mut group, now_ms, found) = (Self::default(), support::unix_seconds() * 1000, 1);
+        let founding = [vec![0; 16], now_ms.to_be_bytes().to_vec(), addition(device), vec![0]];
+        group.append(tour, (device, key), &[(found, founding.concat())]);
+        group
+    }
+
     /// Signs and uploads roster records, each given as its type and its fields.
     fn append(&mut self, tour: &Tour, (device, key): (&str, &str), changes: &[(u8, Vec<u8>)]) {
         let mut records = Vec::new();
@@ -196,47 +212,46 @@ impl Group {
         self.roster_length += changes.len();
     }
 
-    fn line(&self, method: &str, path: &str) -> String {
+    pub(crate) fn line(&self, method: &str, path: &str) -> String {
         format!("{method} groups/{}/{path}", self.id)
     }
 
-    fn write(&self, fields: Value) -> Value {
+    pub(crate) fn write(&self, fields: Value) -> Value {
         let roster = URL_SAFE_NO_PAD.encode(self.roster_head);
         merge(json!({"epoch": self.epoch, "roster": roster}), fields)
     }
 
     /// Returns a large commit that adds 255 copies of one device, and then an unknown device.
-    fn commit(&self, id: &str) -> Value {
-        let mut add = vec![URL_SAFE_NO_PAD.encode(public_key("bob")); 255];
+    fn commit(&self, tour: &Tour, id: &str) -> Value {
+        let mut add = vec![URL_SAFE_NO_PAD.encode(public_key("bob")); tour.count(255)];
         add.push(URL_SAFE_NO_PAD.encode(public_key("eve")));
-        let commit = filler(LARGE_BYTES);
+        let commit = filler(tour.size(LARGE_BYTES));
         self.write(json!({"id": id, "commit": commit, "add": add, "welcome": filler(9)}))
     }
 
     /// Returns the largest list of messages.
-    fn messages(&self, prefix: &str) -> Value {
-        let message = |index| json!({"id": format!("{prefix}{index}"), "content": filler(4000)});
-        self.write(json!({"messages": Vec::from_iter((0..64_u32).map(message))}))
+    fn messages(&self, tour: &Tour, prefix: &str) -> Value {
+        let content = filler(tour.size(4000));
+        let message = |index| json!({"id": format!("{prefix}{index}"), "content": content});
+        self.write(json!({"messages": Vec::from_iter((0..tour.count(64)).map(message))}))
     }
 }
 
 fn exercise_group(tour: &Tour, alice: &str, bob: &str) -> Group {
-    let [found, add, remove, accept, list_device] = [1_u8, 2, 3, 4, 7];
-    let addition = |name: &str| device_record(name, name, "addition");
-    let (mut group, now_ms) = (Group::default(), support::unix_seconds() * 1000);
-    let founding = [vec![0; 16], now_ms.to_be_bytes().to_vec(), addition("alice"), vec![0]];
-    group.append(tour, ("alice", alice), &[(found, founding.concat())]);
-    let guests = (1..32).map(|number| format!("guest-{number}")).chain(["bob".to_owned()]);
+    let [add, remove, accept, list_device] = [2_u8, 3, 4, 7];
+    let mut group = Group::found(tour, ("alice", alice));
+    let guests =
+        (1..tour.count(32)).map(|number| format!("guest-{number}")).chain(["bob".to_owned()]);
     let invite = |name: String| [(add, user_key(&name)), (list_device, addition(&name))];
     group.append(tour, ("alice", alice), &Vec::from_iter(guests.flat_map(invite)));
     group.append(tour, ("bob", bob), &[(accept, Vec::new())]);
     group.append(tour, ("alice", alice), &[(remove, user_key("guest-1"))]);
 
-    let committed = tour.call(alice, &group.line("POST", "commits"), group.commit("first"));
-    tour.fail(alice, &group.line("POST", "commits"), 409, group.commit("stale"));
-    tour.fail(bob, &group.line("POST", "messages"), 409, group.messages("stale"));
+    let committed = tour.call(alice, &group.line("POST", "commits"), group.commit(tour, "first"));
+    tour.fail(alice, &group.line("POST", "commits"), 409, group.commit(tour, "stale"));
+    tour.fail(bob, &group.line("POST", "messages"), 409, group.messages(tour, "stale"));
     group.epoch = committed["position"].as_u64().unwrap();
-    tour.call(alice, &group.line("POST", "messages"), group.messages("request"));
+    tour.call(alice, &group.line("POST", "messages"), group.messages(tour, "request"));
     let file = tour.call(alice, &group.line("POST", "files"), json!({"upload_id": "shared"}));
     tour.get(bob, &group.line("GET", &format!("files/{}", field(&file, "file_id"))));
     tour.get(bob, &group.line("GET", "roster"));
@@ -251,7 +266,8 @@ fn send_frame(socket: &mut WebSocket<TcpStream>, kind: &str, fields: Value) {
 
 fn exercise_websocket(tour: &Tour, alice: &str, group: &Group) {
     let token = support::sign_delegation(blake3::hash(b"bob").as_bytes(), "bob", "alice");
-    let received = Vec::from_iter((1..=1000).map(|seq| json!({"priority": "low", "seq": seq})));
+    let received =
+        Vec::from_iter((1..=tour.count(1000)).map(|seq| json!({"priority": "low", "seq": seq})));
     let ids = json!({"group_id": group.id, "request_id": "request"});
     let call = json!({"recipient_id": "alice", "data": "AAEC"});
     let exchanges = [
@@ -259,8 +275,8 @@ fn exercise_websocket(tour: &Tour, alice: &str, group: &Group) {
         ("message", message("alice", "frame", 9), "accepted"),
         ("audio_stream", call.clone(), "audio_stream"),
         ("video_signal", call, "video_signal"),
-        ("group_send", merge(group.messages("frame"), ids.clone()), "group_result"),
-        ("group_commit", merge(group.commit("frame"), ids.clone()), "group_result"),
+        ("group_send", merge(group.messages(tour, "frame"), ids.clone()), "group_result"),
+        ("group_commit", merge(group.commit(tour, "frame"), ids.clone()), "group_result"),
         ("group_read", ids, "group_result"),
         ("attach", json!({"token": token}), "attached"),
         ("detach", json!({"device_id": "bob"}), "detached"),
@@ -286,7 +302,7 @@ fn exercise_websocket(tour: &Tour, alice: &str, group: &Group) {
     let acknowledged = || tour.metrics()("cluster_messages_acknowledged_total");
     let before = acknowledged();
     tour.measure(("WebSocket ack", true), || {
-        send_frame(&mut socket, "ack", acknowledgment("frame"));
+        send_frame(&mut socket, "ack", acknowledgment(tour, "frame"));
         eventually_blocking(secs(60), || (acknowledged() > before).then_some(()).ok_or(before));
     });
 }

@@ -14,45 +14,44 @@ use super::tour::{Tour, field};
 use crate::support;
 
 /// A kind of record that only the notified users may read.
-const PRIVATE_MESSAGE: Kind = Kind(0b1_0100);
+pub(crate) const PRIVATE_MESSAGE: Kind = Kind(0b1_0100);
 /// A kind of record that only its author may read. It expires if it is submitted anonymously.
-const PRIVATE_NOTE: Kind = Kind(0);
+pub(crate) const PRIVATE_NOTE: Kind = Kind(0);
 
 /// A user's connection, which sends all messages on one stream.
-struct Client<'a> {
+pub(crate) struct Client<'a> {
     tour: &'a Tour,
     key: SecretKey,
     stream: MessageStream,
-    _connection: MosaicConnection,
+    connection: MosaicConnection,
     runtime: Runtime,
 }
 
-pub(super) fn run(tour: &Tour) {
-    let server: PublicKey = field(&tour.get("", "GET mosaic"), "server_key").parse().unwrap();
-    let mut author = Client::connect(tour, server, (1, "author"), true);
-    exercise_publishing(&mut author, server);
+pub(crate) fn run(tour: &Tour) {
+    let mut author = Client::connect(tour, (1, "author"), true);
+    exercise_publishing(&mut author);
     let notify = Tag::notify(&user(2));
     let messages = [b"1", b"2"].map(|text| author.submit(PRIVATE_MESSAGE, &notify, text));
 
-    let mut recipient = Client::connect(tour, server, (2, "recipient"), true);
+    let mut recipient = Client::connect(tour, (2, "recipient"), true);
     for request in [
-        InboxRequest::Block((100..200).map(user).collect()),
+        InboxRequest::Block((100..200).take(tour.count(100)).map(user).collect()),
         InboxRequest::Unblock(vec![user(100)]),
-        InboxRequest::Delete([unknown_ids(99), vec![messages[0]]].concat()),
+        InboxRequest::Delete([unknown_ids(tour.count(99)), vec![messages[0]]].concat()),
     ] {
         recipient.submit(request.kind(), &[], &request.payload());
     }
     recipient.request("BlockedSendersGet", &MosaicMessage::BlockedSendersGet(user(2)));
 
-    let mut stranger = Client::connect(tour, server, (3, "stranger"), false);
-    stranger.submit(PRIVATE_NOTE, &[], &[7; 100_000]);
-    let content = Bytes::from(vec![7; 300_000]);
+    let mut stranger = Client::connect(tour, (3, "stranger"), false);
+    stranger.submit(PRIVATE_NOTE, &[], &vec![7; tour.size(100_000)]);
+    let content = Bytes::from(vec![7; tour.size(300_000)]);
     let hash: [u8; 32] = blake3::hash(&content).into();
     stranger.request("BlobSubmission", &MosaicMessage::BlobSubmission(hash, content));
     stranger.request("BlobGet", &MosaicMessage::BlobGet(hash));
 }
 
-fn user(seed: u8) -> PublicKey {
+pub(crate) fn user(seed: u8) -> PublicKey {
     SecretKey::new(&[seed; 32]).public_key()
 }
 
@@ -66,9 +65,11 @@ fn unknown_ids(count: usize) -> Vec<Reference> {
     (0..count).map(id).collect()
 }
 
-fn exercise_publishing(author: &mut Client<'_>, server: PublicKey) {
+fn exercise_publishing(author: &mut Client<'_>) {
+    let (tour, server) = (author.tour, author.connection.server_key());
     author.submit(Kind::KEY_SCHEDULE, &Tag::subkey(&user(4)), b"");
-    let most_tags: Vec<u8> = (100..164).flat_map(|seed| Tag::notify(&user(seed))).collect();
+    let notified = (100..164).take(tour.count(64));
+    let most_tags: Vec<u8> = notified.flat_map(|seed| Tag::notify(&user(seed))).collect();
     let post = author.submit(Kind::MICROBLOG_ROOT, &most_tags, b"hello");
 
     let references = [unknown_ids(MAX_REFERENCES - 1), vec![post]].concat();
@@ -78,7 +79,7 @@ fn exercise_publishing(author: &mut Client<'_>, server: PublicKey) {
     author.request("Subscribe", &MosaicMessage::Subscribe([3, 0], 0, filter));
     author.request("Unsubscribe", &MosaicMessage::Unsubscribe([3, 0]));
 
-    let withdrawn = unknown_ids(100).into_iter().flat_map(|id| id.0);
+    let withdrawn = unknown_ids(tour.count(100)).into_iter().flat_map(|id| id.0);
     author.submit(Kind::WITHDRAWAL, &[], &Vec::from_iter(server.0.into_iter().chain(withdrawn)));
     let servers =
         ServerUsage::format_list(&[ServerUsage { server, roles: ServerRole::ALL.into() }]);
@@ -88,13 +89,13 @@ fn exercise_publishing(author: &mut Client<'_>, server: PublicKey) {
 }
 
 impl<'a> Client<'a> {
-    fn connect(
+    pub(crate) fn connect(
         tour: &'a Tour,
-        server: PublicKey,
         (seed, name): (u8, &'static str),
         is_authenticated: bool,
     ) -> Self {
         let (key, runtime) = (SecretKey::new(&[seed; 32]), Runtime::new().unwrap());
+        let server: PublicKey = field(&tour.get("", "GET mosaic"), "server_key").parse().unwrap();
         tour.alias(&key.public_key().to_string(), name);
         let connect = async {
             let identity = is_authenticated.then_some(&key);
@@ -107,11 +108,11 @@ impl<'a> Client<'a> {
         };
         let (stream, connection) =
             tour.measure(("Mosaic Hello", true), || runtime.block_on(connect));
-        Self { tour, key, stream, _connection: connection, runtime }
+        Self { tour, key, stream, connection, runtime }
     }
 
     /// Sends a message that must succeed. `name` is the name of its variant.
-    fn request(&mut self, name: &str, message: &MosaicMessage) {
+    pub(crate) fn request(&mut self, name: &str, message: &MosaicMessage) {
         let Self { tour, stream, runtime, .. } = self;
         let exchange = async {
             stream.send(message).await.unwrap();
@@ -121,7 +122,7 @@ impl<'a> Client<'a> {
     }
 
     /// Submits a new record of this user, and returns its id.
-    fn submit(&mut self, kind: Kind, tags: &[u8], payload: &[u8]) -> Reference {
+    pub(crate) fn submit(&mut self, kind: Kind, tags: &[u8], payload: &[u8]) -> Reference {
         let draft = RecordDraft {
             kind,
             nonce: (self.tour.samples.borrow().len() as u64).to_be_bytes(),

@@ -6,7 +6,8 @@ use std::{
     fs,
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    process::Command,
     thread,
 };
 
@@ -15,6 +16,7 @@ use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
+use smart_default::SmartDefault;
 use tempfile::TempDir;
 
 use crate::{
@@ -23,47 +25,67 @@ use crate::{
 };
 
 /// Number of shards. With two, messages between entities also travel between shards.
-pub(super) const SHARDS: u32 = 2;
+pub(crate) const SHARDS: u32 = 2;
 /// The admin token, which is also the API key and the webhook secret of the payment provider.
-pub(super) const SECRET: &str = "0123456789abcdef0123456789abcdef";
+pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
 /// The units of work, in the order in which [`Amounts`] lists them.
-pub(super) const UNITS: [&str; 3] = ["calls", "rows", "bytes"];
+pub(crate) const UNITS: [&str; 3] = ["calls", "rows", "bytes"];
 /// Enables the log lines that name the written rows and count the running deliveries.
 const LOG_FILTER: &str = "info,heliograph_cluster_api::entities::transaction=trace,\
                           heliograph_cluster::messaging::entities::outbox_dispatcher=trace";
-const PLANS: &str = r#"[{ name = "free", api = true },
+/// The channels and plans of the section `[mesh]`.
+pub(crate) const MESH_CONFIG: &str = r#"channels = [{ name = "LongFast", web-access = "post" }]
+plans = [{ name = "free", api = true },
     { name = "team", api = true, members = 5, nodes = 5, price = "1" }]"#;
+/// Maximum length of a list in a compact tour.
+const COMPACT_COUNT: usize = 3;
+/// Maximum size of a content in a compact tour.
+const COMPACT_BYTES: usize = 300;
+
+/// The binary that a tour runs, and the amount of data that the tour writes.
+#[derive(SmartDefault)]
+pub(crate) struct TourOptions {
+    #[default(env!("CARGO_BIN_EXE_heliograph").into())]
+    pub(crate) binary: PathBuf,
+    /// Whether lists are short and contents are small, instead of as large as the API allows.
+    pub(crate) is_compact: bool,
+    /// Further lines for the section `[test-hooks]`.
+    pub(crate) hooks: String,
+}
 
 /// The work that the cluster has done, and the work for which it has charged clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Amounts {
-    pub(super) work: [u64; 3],
-    pub(super) charge: [u64; 3],
+pub(crate) struct Amounts {
+    pub(crate) work: [u64; 3],
+    pub(crate) charge: [u64; 3],
 }
 
 /// One request of the tour.
-pub(super) struct Sample {
+pub(crate) struct Sample {
     /// The method or protocol, a space, and the path, frame type, message type or topic.
-    pub(super) operation: String,
-    pub(super) is_success: bool,
-    pub(super) amounts: Amounts,
+    pub(crate) operation: String,
+    pub(crate) is_success: bool,
+    pub(crate) amounts: Amounts,
 }
 
 /// A node with all frontends, and the requests that it has served.
-pub(super) struct Tour {
+pub(crate) struct Tour {
     // Fields are dropped in order, so the process ends before its directory is deleted.
-    pub(super) node: NodeProcess,
-    pub(super) client: HttpClient,
-    pub(super) mqtt: SocketAddr,
-    pub(super) mosaic: SocketAddr,
+    pub(crate) node: NodeProcess,
+    pub(crate) client: HttpClient,
+    pub(crate) admin: SocketAddr,
+    pub(crate) mqtt: SocketAddr,
+    pub(crate) mosaic: SocketAddr,
     /// The URL of the fake push service, webhook receiver and payment provider.
-    pub(super) service_url: String,
-    pub(super) samples: RefCell<Vec<Sample>>,
+    pub(crate) service_url: String,
+    pub(crate) samples: RefCell<Vec<Sample>>,
+    /// The method and path of each successful GET request, and its token.
+    pub(crate) reads: RefCell<Vec<(String, String)>>,
     /// Readable names for the keys of entities.
-    pub(super) aliases: RefCell<BTreeMap<String, &'static str>>,
+    pub(crate) aliases: RefCell<BTreeMap<String, &'static str>>,
     /// The node's counters after the last step.
     totals: Cell<Amounts>,
-    admin_url: String,
+    options: TourOptions,
     /// The path and the initial text of the node's configuration.
     config: (String, String),
     _dht: mainline::Testnet,
@@ -71,7 +93,7 @@ pub(super) struct Tour {
 }
 
 impl Tour {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start(options: TourOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
         fs::write(dir.path().join("secret"), SECRET).unwrap();
@@ -85,25 +107,29 @@ impl Tour {
              [push]\nallowed-private-networks = [\"127.0.0.0/8\"]\n\
              [mosaic]\nlisten = \"{mosaic}\"\ndht-bootstrap-nodes = {:?}\n\
              [mesh]\nlisten = \"{mqtt}\"\nallowed-private-networks = [\"127.0.0.0/8\"]\n\
-             channels = [{{ name = \"LongFast\", web-access = \"post\" }}]\nplans = {PLANS}\n\
+             {MESH_CONFIG}\n\
              [mesh.billing]\nurl = \"{service_url}\"\nstore = \"store\"\n\
-             api-key-file = \"../secret\"\nwebhook-secret-file = \"../secret\"\n",
-            dht.bootstrap
+             api-key-file = \"../secret\"\nwebhook-secret-file = \"../secret\"\n\
+             [test-hooks]\n{}",
+            dht.bootstrap, options.hooks
         );
         let shards = format!("shards = {SHARDS}");
         let path = support::configure_single_node(dir.path(), &shards, &sections);
         // Without a limit, registrations would not write the row that counts them.
         let limit = [("HELIOGRAPH_TEST_HOOKS__REGISTRATIONS_PER_HOUR", "20")];
+        let command = command(&options.binary, dir.path());
         let tour = Self {
-            node: NodeProcess::start_with_env(&dir.path().join("log"), &path, &limit),
+            node: NodeProcess::start_command(command, &dir.path().join("log"), &path, &limit),
             client: HttpClient::new(&format!("http://{http}")),
+            admin,
             mqtt,
             mosaic,
             service_url,
             samples: RefCell::default(),
+            reads: RefCell::default(),
             aliases: RefCell::default(),
             totals: Cell::default(),
-            admin_url: format!("http://{admin}"),
+            options,
             config: (path.clone(), fs::read_to_string(&path).unwrap()),
             _dht: dht,
             dir,
@@ -113,30 +139,56 @@ impl Tour {
     }
 
     /// Starts the stopped node again, with clocks that are this many days ahead.
-    pub(super) fn restart(&mut self, days: u32) {
-        let (path, text) = &self.config;
+    pub(crate) fn restart(&mut self, days: u32) {
         let hooks = format!("[test-hooks]\nclock-offset = '{days}d'\nexpiring-clock-jump = '1d'");
-        fs::write(path, text.replace("[test-hooks]", &hooks)).unwrap();
-        self.node.restart();
+        self.restart_with(|config| config.replace("[test-hooks]", &hooks));
         self.wait_until_ready();
     }
 
-    pub(super) fn data_dir(&self) -> PathBuf {
+    /// Starts the stopped node again with a change to its initial configuration, and does not wait.
+    pub(crate) fn restart_with(&mut self, change: impl FnOnce(&str) -> String) {
+        let (path, text) = &self.config;
+        fs::write(path, change(text)).unwrap();
+        self.node.restart();
+    }
+
+    /// Returns a command that runs the tour's binary.
+    pub(crate) fn command(&self) -> Command {
+        command(&self.options.binary, self.dir.path())
+    }
+
+    /// Returns the path of a file in the tour's temporary directory.
+    pub(crate) fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).to_str().unwrap().to_owned()
+    }
+
+    /// Returns the length for a list whose full length is `count`.
+    pub(crate) fn count(&self, count: usize) -> usize {
+        if self.options.is_compact { count.min(COMPACT_COUNT) } else { count }
+    }
+
+    /// Returns the size for a content whose full size is `bytes`.
+    pub(crate) fn size(&self, bytes: usize) -> usize {
+        if self.options.is_compact { bytes.min(COMPACT_BYTES) } else { bytes }
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    pub(super) fn alias(&self, entity_key: &str, name: &'static str) {
+    pub(crate) fn alias(&self, entity_key: &str, name: &'static str) {
         self.aliases.borrow_mut().insert(entity_key.to_owned(), name);
     }
 
     /// Runs an operator's command until it succeeds, and returns its output if that is JSON.
     /// Confirms the plan if the command prints one.
-    pub(super) fn operate(&self, line: &str) -> Value {
+    pub(crate) fn operate(&self, line: &str) -> Value {
         let run = |flags: &[&str]| {
-            let mut command = support::command();
+            let mut command = self.command();
+            let (line, operands) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
             command.args(line.split(' ')).args(flags);
-            command.args(["--url", self.admin_url.as_str(), "--token-file"]);
-            command.arg(self.dir.path().join("secret")).output().unwrap()
+            command.args(["--url", &format!("http://{}", self.admin), "--token-file"]);
+            command.arg(self.path("secret")).args(operands.split_whitespace()).output().unwrap()
         };
         self.wait_for(|| {
             let mut output = run(&[]);
@@ -153,14 +205,14 @@ impl Tour {
     }
 
     /// Repeats `attempt` until it succeeds. The work during that time belongs to no sample.
-    pub(super) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
+    pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
         let result = eventually_blocking(secs(100), attempt);
         self.settle();
         result
     }
 
     /// Runs one request, and records its charge and all work that it causes.
-    pub(super) fn measure<T>(
+    pub(crate) fn measure<T>(
         &self,
         (operation, is_success): (&str, bool),
         request: impl FnOnce() -> T,
@@ -177,22 +229,22 @@ impl Tour {
     }
 
     /// Sends a request that must succeed. `line` is the method and the path after `/api/v1/`.
-    pub(super) fn call(&self, token: &str, line: &str, body: Value) -> Value {
+    pub(crate) fn call(&self, token: &str, line: &str, body: Value) -> Value {
         self.send(token, line, None, |request| request.json(body))
     }
 
     /// Like [`Self::call`], for a request without a body.
-    pub(super) fn get(&self, token: &str, line: &str) -> Value {
+    pub(crate) fn get(&self, token: &str, line: &str) -> Value {
         self.send(token, line, None, |request| request.json(""))
     }
 
     /// Like [`Self::call`], for a request that must fail with `status`.
-    pub(super) fn fail(&self, token: &str, line: &str, status: u16, body: Value) {
+    pub(crate) fn fail(&self, token: &str, line: &str, status: u16, body: Value) {
         self.send(token, line, Some(status), |request| request.json(body));
     }
 
     /// Sends the request that `build` completes, and expects the status `failure` or a success.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         token: &str,
         line: &str,
@@ -208,16 +260,19 @@ impl Tour {
         let response = self.measure((&operation, failure.is_none()), send);
         let actual = Some(response.status).filter(|status| *status >= 300);
         assert_eq!(actual, failure, "{line}: {}", response.text());
+        if method == "GET" && failure.is_none() {
+            self.reads.borrow_mut().push((format!("GET {path}"), token.to_owned()));
+        }
         serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
     /// Opens a stream of server-sent events, and closes it when the node is idle.
-    pub(super) fn open_stream(&self, token: &str, path: &str) {
+    pub(crate) fn open_stream(&self, token: &str, path: &str) {
         self.measure((&format!("GET {path}"), true), || self.client.download(path, token, None));
     }
 
     /// Returns a Web Push subscription for a path of the fake service.
-    pub(super) fn push_subscription(&self, path: &str) -> Value {
+    pub(crate) fn push_subscription(&self, path: &str) -> Value {
         // The key and the secret are the examples from RFC 8291, section 5.
         let key = "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkN\
                    toIAiw4";
@@ -226,7 +281,7 @@ impl Tour {
     }
 
     /// Returns a function that looks up the current value of a metric, without its common prefix.
-    pub(super) fn metrics(&self) -> impl Fn(&str) -> u64 + use<> {
+    pub(crate) fn metrics(&self) -> impl Fn(&str) -> u64 + use<> {
         let (_, text) = self.client.get("/metrics", "").expect("the node should serve metrics");
         move |name: &str| {
             let (text, prefix) = (text.as_str().unwrap(), format!("\nheliograph_{name} "));
@@ -235,7 +290,7 @@ impl Tour {
         }
     }
 
-    fn wait_until_ready(&self) {
+    pub(crate) fn wait_until_ready(&self) {
         self.wait_for(|| match self.client.get("/readyz", "") {
             Some((200, _)) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -270,17 +325,24 @@ impl Tour {
     }
 }
 
+/// Returns a command that runs `binary`, and that ignores the contexts of the person who runs it.
+fn command(binary: &Path, dir: &Path) -> Command {
+    let mut command = Command::new(binary);
+    support::isolate(&mut command, &dir.join("home"));
+    command
+}
+
 /// Returns the Ed25519 key pair that is derived from `name`.
-pub(super) fn key_pair(name: &str) -> Ed25519KeyPair {
+pub(crate) fn key_pair(name: &str) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(blake3::hash(name.as_bytes()).as_bytes()).unwrap()
 }
 
-pub(super) fn public_key(name: &str) -> Vec<u8> {
+pub(crate) fn public_key(name: &str) -> Vec<u8> {
     key_pair(name).public_key().as_ref().to_vec()
 }
 
 /// Returns the fields with which the key of `name` responds to a challenge.
-pub(super) fn sign_challenge(name: &str, challenge: &Value) -> Value {
+pub(crate) fn sign_challenge(name: &str, challenge: &Value) -> Value {
     let signature = key_pair(name).sign(challenge["text"].as_str().unwrap().as_bytes());
     json!({
         "public_key": STANDARD.encode(public_key(name)),
@@ -290,28 +352,28 @@ pub(super) fn sign_challenge(name: &str, challenge: &Value) -> Value {
 }
 
 /// Returns the object `fields` with the fields of `more`.
-pub(super) fn merge(mut fields: Value, more: Value) -> Value {
+pub(crate) fn merge(mut fields: Value, more: Value) -> Value {
     fields.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     fields
 }
 
 /// Returns a string field of a response.
-pub(super) fn field(response: &Value, name: &str) -> String {
+pub(crate) fn field(response: &Value, name: &str) -> String {
     response[name].as_str().unwrap_or_else(|| panic!("{response} has no {name}")).to_owned()
 }
 
 /// Returns this many bytes in Base64.
-pub(super) fn filler(bytes: usize) -> String {
+pub(crate) fn filler(bytes: usize) -> String {
     STANDARD.encode(vec![7; bytes])
 }
 
 /// Returns distinct ids that no device has registered.
-pub(super) fn unknown_ids(count: usize) -> Vec<String> {
+pub(crate) fn unknown_ids(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("unknown-{number}")).collect()
 }
 
 /// Starts the server that receives the node's outgoing requests, and returns its URL.
-fn start_service() -> String {
+pub(crate) fn start_service() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     // Ignore errors, because the node may stop during a request.

@@ -24,7 +24,7 @@ const CLOSED_PORT: u16 = 9;
 ///
 /// Pebble validates challenges on the `http` and `tls` ports. Returns Pebble's ACME port, its
 /// management port and the processes.
-fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<TestProcess>) {
+pub(crate) fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<TestProcess>) {
     let [dns_port, dns_management_port, acme_port, management_port] =
         [0; 4].map(|_| support::free_port());
     let spawn = |command: &mut Command, name: &str| {

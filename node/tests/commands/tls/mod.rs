@@ -1,6 +1,6 @@
 //! End-to-end tests of TLS: ACME, certificate rotation and reverse proxies.
 
-mod acme;
+pub(crate) mod acme;
 mod certificates;
 mod ipv6;
 mod proxies;
