@@ -22,6 +22,9 @@ mod mosaic;
 mod node_process;
 mod one_server;
 mod optional_protocols;
+mod past_clients;
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
+mod past_formats;
 mod security;
 mod storage;
 mod support;

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Size of a log segment. The node reserves several segments, so a small size keeps tests fast.
-pub(crate) const LOG_SEGMENT_SIZE: &str = "1MiB";
+const LOG_SEGMENT_SIZE: &str = "1MiB";
 
 /// A cluster of one node with all frontends, in a temporary directory.
 ///

@@ -57,6 +57,8 @@ use crate::support::block_on;
 
 /// Length above which a string is recorded as its hash. Ids, keys and short texts stay readable.
 const MAX_STRING_BYTES: usize = 200;
+/// Maximum number of pages of a list. A fixture's list has about one page for each shard.
+const MAX_PAGES: usize = 100;
 
 /// The content of a `responses.json` file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +102,10 @@ pub(crate) struct Exchange {
     /// Whether the arrays of the response may gain items, as a log does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) may_grow: bool,
+    /// The query parameter that takes the response's field `next`, if the response is a page. The
+    /// recorded response then joins the arrays of all pages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) paged_by: Option<String>,
     /// The HTTP status, or 0 for Mosaic.
     pub(crate) status: u16,
     /// The body of the response. For Mosaic, this is an array of encoded messages in hex.
@@ -163,10 +169,22 @@ impl Exchange {
         if self.port == Port::Mosaic {
             return (0, self.send_mosaic(node));
         }
-        eventually_blocking(secs(120), || match self.send_http(node) {
-            unavailable @ (429 | 503, _) => Err((&self.request, unavailable)),
-            response => Ok(response),
-        })
+        let send = |request: &str| {
+            eventually_blocking(secs(120), || match self.send_http(node, request) {
+                unavailable @ (429 | 503, _) => Err((request, unavailable)),
+                response => Ok(response),
+            })
+        };
+        let (mut status, mut response) = send(&self.request);
+        let separator = if self.request.contains('?') { '&' } else { '?' };
+        for _ in 0..MAX_PAGES {
+            let (Some(name), Some(next)) = (&self.paged_by, response["next"].as_str()) else {
+                return (status, response);
+            };
+            let next_page = send(&format!("{}{separator}{name}={next}", self.request));
+            (status, response) = (next_page.0, join_pages(&response, next_page.1));
+        }
+        panic!("{} has more than {MAX_PAGES} pages", self.request)
     }
 
     /// Sends the request, and describes how the response differs from the recorded response.
@@ -179,13 +197,13 @@ impl Exchange {
         Some(format!("{}: response{difference}", self.request))
     }
 
-    fn send_http(&self, node: &Endpoints) -> (u16, Value) {
+    fn send_http(&self, node: &Endpoints, request: &str) -> (u16, Value) {
         let (address, token) = match (self.port, &*self.token) {
             (Port::Admin, "") => (node.admin, node.admin_token),
             (Port::Admin, token) => (node.admin, token),
             (_, token) => (node.client, token),
         };
-        let (method, path) = self.request.split_once(' ').unwrap();
+        let (method, path) = request.split_once(' ').unwrap();
         let body = if self.body.is_null() { String::new() } else { self.body.to_string() };
         let request = Request::new(method, path).header("x-mosa-timestamp", node.unix_seconds());
         let response = block_on(request.token(token).json(body).timeout(secs(60)).send(address));
@@ -231,6 +249,16 @@ impl Endpoints {
         let (_, response) = Exchange::http(Port::Client, "", "GET /api/v1/mosaic").send(self);
         response["server_key"].as_str().unwrap_or_else(|| panic!("{response}")).parse().unwrap()
     }
+}
+
+/// Returns `page`, with the items of `earlier` at the start of each of its arrays.
+fn join_pages(earlier: &Value, mut page: Value) -> Value {
+    for (name, field) in page.as_object_mut().into_iter().flatten() {
+        if let (Some(items), Some(earlier)) = (field.as_array_mut(), earlier[name].as_array()) {
+            items.splice(..0, earlier.iter().cloned());
+        }
+    }
+    page
 }
 
 fn encode(message: &MosaicMessage) -> String {

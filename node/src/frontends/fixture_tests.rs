@@ -1,0 +1,44 @@
+//! Checks that the server fixtures cover every entity kind that a node registers.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use heliograph_cluster_api::entities::{EntityKind, index::INDEX_KIND};
+use heliograph_server::Security;
+use metrics_exporter_prometheus::PrometheusBuilder;
+
+use crate::config;
+
+/// Returns the kinds for which a node with the default configuration has a handler.
+fn registered_kinds() -> Vec<u16> {
+    let text = toml::toml! {
+        cluster = { id = "0123456789abcdef0123456789abcdef", seeds = ["127.0.0.1:1"] }
+        node = { id = 1, address = "127.0.0.1:2", data-dir = "data" }
+        peer = { certificate-file = "none", private-key-file = "none", ca-file = "none" }
+        client = { listen = "127.0.0.1:3", tls = "off" }
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text.to_string()).unwrap();
+    let config = config::load(file.path(), std::iter::empty()).unwrap();
+    let metrics = PrometheusBuilder::new().build_recorder().handle();
+    let frontends = super::build(&config, metrics, None, || Security::Plaintext, |_| {}).unwrap();
+    let handlers = super::entity_handlers(&frontends).unwrap();
+    (0..=u16::MAX).filter(|kind| handlers.get(EntityKind(*kind)).is_some()).collect()
+}
+
+#[test]
+fn every_entity_kind_has_rows_in_a_fixture() {
+    let fixtures = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures")).unwrap();
+    let lists = fixtures.map(|entry| entry.unwrap().path().join("entity-kinds.json"));
+    let parse = |path| serde_json::from_slice::<Vec<u16>>(&fs::read(path).unwrap()).unwrap();
+    let covered: BTreeSet<u16> = lists.filter(|path| path.exists()).flat_map(parse).collect();
+    let mut kinds = registered_kinds();
+    assert!(!kinds.is_empty(), "a node should register entity kinds");
+    // The cluster itself writes the indexes, so their kind has no handler.
+    kinds.push(INDEX_KIND.0);
+    kinds.retain(|kind| !covered.contains(kind));
+    assert!(
+        kinds.is_empty(),
+        "no fixture has rows of the entity kinds {kinds:?}. Add such rows to the workload in \
+         node/tests/commands/past_formats, and write the fixtures of the current format."
+    );
+}
