@@ -162,14 +162,18 @@ async function testMessenger(page) {
 
   await alice.openChat("Bob");
   await alice.message("Not read yet").waitFor();
-  assert.deepEqual(await alice.texts(), expected.texts.Bob);
+  const stored = ["Hello from Bob", "Hello, Bob", "route.txt (20 bytes)", "Message deleted", "Written while offline"];
+  assert.deepEqual(await alice.texts(), [...stored, "Not read yet"]);
   await alice.waitForState("Hello, Bob", "DELIVERED");
   await alice.message("Hello, Bob").getByRole("img", { name: "Reaction: 👍" }).waitFor();
   assert.equal(await download(page, alice.message("route.txt").getByRole("link")), "Start at the bridge.");
 
   await alice.openChat("Hike");
   await alice.message("In a later epoch").waitFor();
-  assert.deepEqual(await alice.texts(), expected.texts.Hike);
+  // A reply begins with the name and the id of the quoted user, and the quoted text.
+  const [first, second, reply, ...unread] = await alice.texts();
+  assert.deepEqual([first, second, ...unread], ["Bob is in", "Carol is in", "In the same epoch", "In a later epoch"]);
+  assert.match(reply, /^Carol #.{10}Carol is inWe start at 6$/);
   assert.equal(await page.locator("#message-input").inputValue(), "A draft");
   await assertSameDevice(page, expected.direct_group);
 }

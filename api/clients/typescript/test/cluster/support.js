@@ -40,9 +40,9 @@ export function createContext(t) {
   return { directory, defer: (cleanup) => cleanups.unshift(cleanup) };
 }
 
-function start({ directory, defer }, program, args, stdio) {
+function start({ directory, defer }, program, args, stdio, variables) {
   const homes = { XDG_CONFIG_HOME: directory, XDG_STATE_HOME: directory };
-  const env = { ...process.env, ...homes, no_proxy: "127.0.0.1" };
+  const env = { ...process.env, ...homes, ...variables, no_proxy: "127.0.0.1" };
   const child = spawn(program, args, { env, stdio });
   const exited = once(child, "close");
   defer(() => (child.kill(), exited));
@@ -114,9 +114,12 @@ export async function startBrowser({ directory, defer }) {
 }
 
 /** Starts the Python SDK's conformance driver, which uses the shared library. */
-export function startNativeClient(context) {
-  const program = join(SDK, "../python/conformance-driver");
-  const driver = start(context, program, [], ["pipe", "pipe", "inherit"]);
+export const startNativeClient = (context) => startDriver(context, "python");
+
+/** Starts an SDK's conformance driver, with additional environment `variables`. */
+export function startDriver(context, sdk, variables) {
+  const program = join(SDK, "..", sdk, "conformance-driver");
+  const driver = start(context, program, [], ["pipe", "pipe", "inherit"], variables);
   const [events, responses] = [[], []];
   createInterface({ input: driver.stdout }).on("line", (line) => {
     const output = JSON.parse(line);
