@@ -84,7 +84,10 @@ async function useSdk({ url, unsent_upload }) {
   }
   const infos = (await groups.list()).map(({ id, name, status, members, links, roster }) => {
     const describe = ({ user, devices, isAdmin }) => [user, devices.join(), isAdmin];
-    return [id, { name: name ?? null, status, members: members.map(describe), uses: links.map((it) => it.uses), roster }];
+    return [
+      id,
+      { name: name ?? null, status, members: members.map(describe), uses: links.map((it) => it.uses), roster },
+    ];
   });
   client.send("bob", "Not accepted yet", { id: "unsent" });
   client.sendFile("bob", new File(["Rope, lamp and tea."], "list.txt"), { uploadId: unsent_upload.message_id });

@@ -5,6 +5,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,9 +20,14 @@ EXPECTED = json.loads((FIXTURE / "expected.json").read_text("utf-8"))
 
 
 @pytest.fixture
-def store(relay: FakeRelay, tmp_path: Path) -> Path:
-    """A copy of the store. Its files are new, so no entry of the outbox has expired."""
-    store = shutil.copytree(FIXTURE / "store", tmp_path / "store", copy_function=shutil.copyfile)
+def store(relay: FakeRelay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the store, at the time of the fixture."""
+    store = shutil.copytree(FIXTURE / "store", tmp_path / "store")
+    # An entry of the outbox expires a day after its file was written.
+    now = EXPECTED["time_ms"] / 1000
+    monkeypatch.setattr("time.time", lambda: now)
+    for path in store.rglob("*"):
+        os.utime(path, (now, now))
     # The API key is sent only to the URL for which it was saved.
     api_key = store / "alice.key.api-key"
     api_key.write_text(api_key.read_text().replace(EXPECTED["url"], relay.urls[0]))

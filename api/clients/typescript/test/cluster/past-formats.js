@@ -37,10 +37,10 @@ async function startRecordedRelay({ defer }, responses) {
 /** Returns the environment in which a program's wall clock starts at `timeMs`. */
 function clockAt(timeMs) {
   const library = execFileSync("faketime", ["-m", "now", "printenv", "LD_PRELOAD"]);
-  const offset = Math.round((timeMs - Date.now()) / 1000);
   return {
     LD_PRELOAD: String(library).trim(),
-    FAKETIME: offset < 0 ? `${offset}` : `+${offset}`,
+    TZ: "UTC",
+    FAKETIME: `@${new Date(timeMs).toISOString().slice(0, 19).replace("T", " ")}`,
     FAKETIME_DONT_FAKE_MONOTONIC: "1",
     FAKETIME_FORCE_MONOTONIC_FIX: "0",
     NO_FAKE_STAT: "1",
