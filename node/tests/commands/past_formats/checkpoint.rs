@@ -33,7 +33,8 @@ impl Checkpoint {
     }
 
     /// Returns the kinds of the entities that have a data row. The key of such a row is the slot,
-    /// the byte 7, the kind, the length of the entity's key, that key, the byte 1 and the row's key.
+    /// the byte 7, the kind, the length of the entity's key, that key, the byte 1 and the row's
+    /// key.
     pub(super) fn entity_kinds(&self) -> BTreeSet<u16> {
         let kind = |(key, _): &(Bytes, Bytes)| match key[..] {
             [0xff, 0xff, ..] => None,

@@ -37,6 +37,9 @@ const FILES: [&str; 6] = [
 /// The node writes no checkpoint after the last backup, and deletes most of its log before it.
 const HOOKS: &str = "checkpoint-age = '1h'\nlog-segment-size = '64KiB'\nsnapshot-log-size = '1B'\n";
 
+/// The reads of the tour that are not recorded. The first two show no stored data, and timers
+/// change the order of the third.
+const SKIPPED: [&str; 3] = ["/challenge?", "/gateway/status", "/mesh/messages/changes"];
 /// The fields of responses that do not show stored data, separated by spaces, for the requests that
 /// contain a text.
 const VOLATILE: &[(&str, &str)] = &[
@@ -46,8 +49,10 @@ const VOLATILE: &[(&str, &str)] = &[
     ("", "disk_bytes allowance_bytes"),
     ("/admin/v1/status", "nodes groups traffic backlog topology_version health moves progress"),
     ("/admin/v1/status", "upgrade alarms reasons answered_by desired"),
-    // These change a few minutes after the start, when a transmission has timed out.
+    // These change within a minute, when a message to a radio is late or gets no response.
     ("/mesh/", "is_waiting_for_radio"),
+    ("/mesh/messages/", "is_late seq"),
+    ("/mesh/inbox", "after"),
     ("/mesh/webhooks", "failures"),
     // A gateway's queue also holds the node's own periodic packets.
     ("/mesh/gateways", "waiting waiting_since airtime_seconds"),
@@ -127,8 +132,7 @@ fn record(tour: &Tour, workload: &Workload<'_>, name: &str, volatile: &[(&str, &
     let (client, admin, mosaic) = (tour.client.address(), tour.admin, tour.mosaic);
     let node = Endpoints { client, admin, mosaic, admin_token: SECRET, clock_offset_secs: 0 };
     let reads = tour.reads.borrow();
-    let shows_data = |it: &str| !it.contains("/challenge?") && !it.ends_with("/gateway/status");
-    let reads = reads.iter().filter(|(request, _)| shows_data(request));
+    let reads = reads.iter().filter(|(request, _)| !SKIPPED.iter().any(|it| request.contains(it)));
     let reads = reads.map(|(request, token)| Exchange::http(Port::Client, token, request));
     let mut seen = BTreeSet::new();
     let mut reads = Vec::from_iter(reads.chain(workload.reads.iter().cloned()));
