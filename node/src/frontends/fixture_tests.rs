@@ -13,12 +13,13 @@ fn registered_kinds() -> Vec<u16> {
     let text = toml::toml! {
         cluster = { id = "0123456789abcdef0123456789abcdef", seeds = ["127.0.0.1:1"] }
         node = { id = 1, address = "127.0.0.1:2", data-dir = "data" }
-        peer = { certificate-file = "none", private-key-file = "none", ca-file = "none" }
+        peer = { certificate-file = "empty", private-key-file = "empty", ca-file = "empty" }
         client = { listen = "127.0.0.1:3", tls = "off" }
     };
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, text.to_string()).unwrap();
-    let config = config::load(file.path(), std::iter::empty()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("empty"), "").unwrap();
+    fs::write(dir.path().join("node.toml"), text.to_string()).unwrap();
+    let config = config::load(&dir.path().join("node.toml"), std::iter::empty()).unwrap();
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let frontends = super::build(&config, metrics, None, || Security::Plaintext, |_| {}).unwrap();
     let handlers = super::entity_handlers(&frontends).unwrap();
