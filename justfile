@@ -13,6 +13,7 @@ fmt:
 lint:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets -- -D warnings
+    .ci/lint
 
 test *ARGS:
     cargo test --workspace {{ARGS}}
@@ -61,9 +62,9 @@ load *ARGS:
 night:
     .ci/night
 
-# Renew the format fixtures of the release that is in development.
+# Write the samples of the format that is in development.
 fixtures:
-    UPDATE_EXPECT=1 cargo test -p heliograph-cluster -p heliograph-storage -p heliograph-transport --lib fixtures
+    UPDATE_EXPECT=1 cargo test --workspace --lib fixtures
 
 # Run the deterministic simulation with many seeds.
 simulate SEEDS="0..1000":

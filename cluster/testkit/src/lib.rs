@@ -8,6 +8,7 @@
 //! - [`TestEntity`] runs transactions synchronously on one entity.
 //! - [`with_lost_responses`] repeats proposals to check that transactions are idempotent.
 //! - [`eventually`] and [`eventually_blocking`] poll until a condition holds.
+//! - [`check_row_samples`] compares a stored type with the fixtures of each format.
 //! - [`free_addr`] and [`free_ports`] reserve loopback ports.
 //!
 //! # Examples
@@ -35,6 +36,7 @@ mod flaky_backend;
 mod ledger;
 mod ports;
 mod relay;
+mod row_samples;
 mod test_entity;
 mod wait;
 
@@ -52,6 +54,7 @@ pub use entities::InMemoryEntities;
 pub use flaky_backend::{with_lost_responses, with_round_trip};
 pub use ports::{free_addr, free_ports};
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
+pub use row_samples::{check_msgpack_samples, check_row_samples, check_value_samples};
 pub use test_entity::TestEntity;
 pub use wait::{Attempt, eventually, eventually_blocking, secs};
 

@@ -19,7 +19,7 @@ use heliograph_cluster_api::{
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
         HandlerRegistry, IdempotencyKey, OnDeletion, Row, RowPolicy, Since, Transaction, TxnError,
-        encode, impl_row,
+        encode,
     },
     model::DeviceId,
     storage::{NetworkId, StorageOwner},
@@ -373,14 +373,16 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
 }
 
 /// The feature that allows writing the `limit` field of `Card`.
-const LIMITS: u64 = Feature::Synthetic.bit();
+const LIMITS: u64 = Feature::Format3.bit();
 
 /// A test row in the format of the previous release, without the `limit` field.
 #[derive(Serialize, Deserialize)]
 struct OldCard {
     uses: i64,
 }
-impl_row!(OldCard, Operator);
+impl Row for OldCard {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 /// A test row in the format of the new release, which adds the `limit` field.
 #[derive(Serialize, Deserialize)]

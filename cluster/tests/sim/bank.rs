@@ -17,7 +17,7 @@ use heliograph_cluster_api::{
     FetchOptions, Relay,
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
-        MailboxMessage, NoticeRules, OnDeletion, Transaction, TxnError, impl_row,
+        MailboxMessage, NoticeRules, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -73,7 +73,9 @@ pub(crate) struct Balance {
     sent: u64,
     received: u64,
 }
-impl_row!(Balance, Operator);
+impl Row for Balance {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, received: 0 };
 
@@ -85,7 +87,9 @@ enum AccountMessage {
     /// Tells the account to delete its record of the money transfer with this id.
     ExpireRecord([u8; 16]),
 }
-impl_row!(AccountMessage, Message);
+impl Row for AccountMessage {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum TransferError {

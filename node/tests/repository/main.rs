@@ -17,6 +17,7 @@ mod ignored_tests;
 mod layers;
 mod metrics;
 mod module_cycles;
+mod row_fixtures;
 mod row_policies;
 mod row_types;
 mod size_limits;

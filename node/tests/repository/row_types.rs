@@ -13,15 +13,17 @@ pub(crate) struct RowType {
     pub(crate) name: String,
     /// The name of the `RowPolicy`, or an empty string if the policy is not a plain name.
     pub(crate) policy: String,
+    /// Whether `impl_row!` implements the trait.
+    pub(crate) uses_macro: bool,
 }
 
 /// Collects the row types of the file with this path.
 struct Collector<'a>(&'a str, Vec<RowType>);
 
 impl Collector<'_> {
-    fn add(&mut self, row: &syn::Path, policy: Option<&Expr>) {
+    fn add(&mut self, row: &syn::Path, policy: Option<&Expr>, uses_macro: bool) {
         let policy = if let Some(Expr::Path(it)) = policy { name(&it.path) } else { "".into() };
-        self.1.push(RowType { path: self.0.to_owned(), name: name(row), policy });
+        self.1.push(RowType { path: self.0.to_owned(), name: name(row), policy, uses_macro });
     }
 }
 
@@ -39,7 +41,7 @@ impl Visit<'_> for Collector<'_> {
                 ImplItem::Const(constant) if constant.ident == "POLICY" => Some(&constant.expr),
                 _ => None,
             });
-            self.add(&row.path, policy);
+            self.add(&row.path, policy, false);
         }
         syn::visit::visit_item_impl(self, block);
     }
@@ -49,7 +51,7 @@ impl Visit<'_> for Collector<'_> {
             let parser = Punctuated::<Expr, Token![,]>::parse_terminated;
             let arguments = call.parse_body_with(parser).unwrap();
             let Expr::Path(row) = &arguments[0] else { panic!("a row type should have a name") };
-            self.add(&row.path, Some(&arguments[1]));
+            self.add(&row.path, Some(&arguments[1]), true);
         }
     }
 }

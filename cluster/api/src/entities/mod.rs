@@ -43,8 +43,10 @@ pub use handler::{
 };
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use message_owner::split_owner;
+#[doc(hidden)]
+pub use pastey::paste;
 pub use read_set::{EntityView, RowRange};
-pub use row::{Row, RowPolicy, Since, decode, encode};
+pub use row::{Row, RowPolicy, Since, decode, encode, encode_for};
 pub use time::{ClockOffsets, CreationTime, Deadline, time_until};
 pub use transaction::{Transaction, run_locally};
 pub use txn_error::TxnError;

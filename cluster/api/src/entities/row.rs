@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{TxnError, schema_version::SchemaVersion};
+use crate::model::Blob;
 
 /// A plain struct or enum that can be stored in a row or sent as an entity message.
 ///
@@ -22,22 +23,39 @@ pub trait Row: Serialize + DeserializeOwned {
     const ADDITIONS: &'static [Since] = &[];
 }
 
-/// Implements [`Row`] for a type that has no [`Row::ADDITIONS`]. The second argument is a variant
-/// of [`RowPolicy`].
+/// Implements [`Row`], and adds a test that compares the type with its samples in `fixtures/`. The
+/// second argument is a variant of [`RowPolicy`].
 ///
 /// ```
-/// use heliograph_cluster_api::entities::impl_row;
+/// use heliograph_cluster_api::{Feature, entities::{Since, impl_row}};
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// struct Balance(u64);
 ///
 /// impl_row!(Balance, Client);
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Card(u64, #[serde(default)] bool);
+///
+/// const LOCKED: Since = Since { previous_count: 1, feature: Feature::Format3.bit() };
+/// impl_row!(Card, Client, additions = [LOCKED]);
 /// ```
 #[macro_export]
 macro_rules! impl_row {
-    ($row:ty, $($policy:tt)+) => {
+    ($row:ident, $policy:ident $({ $($field:tt)+ })? $(, additions = $additions:expr)?) => {
         impl $crate::entities::Row for $row {
-            const POLICY: $crate::entities::RowPolicy = $crate::entities::RowPolicy::$($policy)+;
+            const POLICY: $crate::entities::RowPolicy =
+                $crate::entities::RowPolicy::$policy $({ $($field)+ })?;
+            $(const ADDITIONS: &'static [$crate::entities::Since] = &$additions;)?
+        }
+
+        #[cfg(test)]
+        $crate::entities::paste! {
+            #[test]
+            fn [<$row:snake _matches_fixtures>]() {
+                use $crate::entities::{decode, encode_for};
+                ::heliograph_testkit::check_row_samples(decode::<$row>, encode_for);
+            }
         }
     };
 }
@@ -77,16 +95,10 @@ pub struct Since {
     pub feature: u64,
 }
 
-/// A counter, as stored by [`super::Transaction::increment`].
-impl Row for i64 {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-
-/// Allows a row whose only content is a reference to a blob (large data that is stored outside the
-/// row).
-impl Row for crate::model::Blob {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+// A counter, as stored by `Transaction::increment`.
+impl_row!(i64, Client);
+// A row whose only content is a reference to a blob (large data that is stored outside the row).
+impl_row!(Blob, Client);
 
 /// Encodes a value in this release's format.
 pub fn encode<T: Row>(value: &T) -> Bytes {
@@ -95,7 +107,10 @@ pub fn encode<T: Row>(value: &T) -> Bytes {
 }
 
 /// Encodes a value in a format that every node of a cluster with these `features` can read.
-pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnError> {
+///
+/// # Errors
+/// Returns [`TxnError::FeatureDisabled`] if that format cannot hold the value.
+pub fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnError> {
     let body = to_msgpack(value);
     let schema = SchemaVersion::of::<T>();
     let version = schema.required_for(&body);

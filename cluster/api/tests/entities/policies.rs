@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerRegistry,
-        OnDeletion, Transaction, TxnError, impl_row,
+        OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     storage::{self, NetworkId, StorageOwner},
 };
@@ -18,11 +18,15 @@ const CLIENT: StorageOwner = StorageOwner { network: NetworkId(7), user: 8, is_d
 
 #[derive(Serialize, Deserialize)]
 struct Ban;
-impl_row!(Ban, Operator);
+impl Row for Ban {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 #[derive(Serialize, Deserialize)]
 struct Nonce;
-impl_row!(Nonce, ClientWithTimer);
+impl Row for Nonce {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Stores the number that it receives, and sends itself the next lower one.
 const COUNTDOWN_HANDLER: EntityHandler = EntityHandler {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, OutboxMessage, Transaction, TxnError, impl_row,
+    EntityId, EntityKind, OutboxMessage, Row, RowPolicy, Transaction, TxnError,
 };
 use heliograph_testkit::TestEntity;
 
@@ -16,18 +16,24 @@ const RESERVATION_TTL: Duration = Duration::from_secs(600);
 struct Balance {
     free: u64,
 }
-impl_row!(Balance, Client);
+impl Row for Balance {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Reservation {
     units: u64,
     since_ms: u64,
 }
-impl_row!(Reservation, Client);
+impl Row for Reservation {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Refund([u8; 16]);
-impl_row!(Refund, Client);
+impl Row for Refund {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 enum ReserveError {

@@ -254,6 +254,8 @@ pub fn is_referenced(source: &dyn RowsRead, id: BlobId) -> Result<bool, storage:
     Ok(source.get(&layout::blob(id))?.is_some())
 }
 
+rows::stored_rows!(blob: BlobRow);
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -78,3 +78,5 @@ impl Ownership {
         }
     }
 }
+
+rows::stored_rows!(ownership: OwnershipRow);

@@ -57,3 +57,8 @@ impl QuotaOverrides {
         }
     }
 }
+
+rows::stored_rows! {
+    quotas: ShardQuotas,
+    quota_overrides: QuotaOverrides,
+}

@@ -23,7 +23,7 @@ use crate::model::MailboxKey;
 /// Key of the first topology row, which holds a version byte followed by MessagePack. Continuation
 /// rows append their number (`u8`) to this key.
 pub(super) const TOPOLOGY_KEY: &[u8] = b"\xFF\xFFtopology";
-const TOPOLOGY_VERSION: u8 = 2;
+pub(super) const TOPOLOGY_VERSION: u8 = 2;
 /// Maximum number of replicas per group. Seven tolerate three failures, and more would only slow
 /// down writes.
 const MAX_REPLICAS: usize = 7;

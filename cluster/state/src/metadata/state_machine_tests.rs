@@ -366,3 +366,17 @@ fn undecodable_topology_is_corruption() {
     rows.put(super::state_machine::TOPOLOGY_KEY, vec![2, 0xc1].into());
     assert!(matches!(MetadataStateMachine::load(&rows), Err(Error::Corruption { .. })));
 }
+
+#[test]
+fn topology_matches_fixtures() {
+    use super::{
+        command::{decode_versioned, encode_versioned},
+        state_machine::TOPOLOGY_VERSION,
+    };
+
+    heliograph_testkit::check_value_samples(
+        "metadata.topology",
+        |bytes| decode_versioned::<Topology>(TOPOLOGY_VERSION, bytes).ok_or("malformed"),
+        |topology| encode_versioned(TOPOLOGY_VERSION, topology),
+    );
+}

@@ -8,6 +8,7 @@
 pub(crate) mod mesh;
 pub(crate) mod mosa;
 pub(crate) mod mosaic;
+#[expect(dead_code, reason = "only the repository tests read `uses_macro`")]
 #[path = "../../repository/row_types.rs"]
 mod row_types;
 #[path = "../../repository/sources.rs"]

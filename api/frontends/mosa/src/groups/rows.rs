@@ -310,3 +310,9 @@ fn key(prefix: u8, rest: &[u8]) -> Bytes {
 fn hash(text: &str) -> [u8; 16] {
     *blake3::hash(text.as_bytes()).as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes")
 }
+
+#[test]
+fn values_inside_rows_match_fixtures() {
+    heliograph_testkit::check_msgpack_samples::<CommitBody>("mosa.commit_body");
+    heliograph_testkit::check_msgpack_samples::<heliograph_roster::Roster>("mosa.roster");
+}

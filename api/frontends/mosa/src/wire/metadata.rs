@@ -81,6 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn metadata_matches_fixtures() {
+        heliograph_testkit::check_msgpack_samples::<MessageMetadata<'_>>("mosa.message_metadata");
+    }
+
+    #[test]
     fn metadata_round_trips_and_cannot_be_forged() {
         let content = Bytes::from_static(b"sealed");
         assert_eq!(MessageMetadata::default().prepend_to(content.clone()), (content.clone(), 0));

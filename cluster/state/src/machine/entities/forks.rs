@@ -146,3 +146,8 @@ pub(super) fn fork_outbox(
     rows::write(target, &layout::forks(), &forks);
     Ok(())
 }
+
+shard_rows::stored_rows! {
+    forks: Vec<OutboxFork>,
+    inherited: Vec<InheritedPart>,
+}

@@ -5,7 +5,7 @@ use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use super::{EntityAddress, OutboxEpoch, layout};
+use super::{EntityAddress, OutboxEpoch, RoutedMessage, layout};
 use crate::machine::rows;
 pub(super) use crate::machine::rows::read;
 
@@ -151,15 +151,28 @@ pub(super) struct ReceiveCursorRow {
 }
 
 /// Writes a row, replacing any existing value.
-pub(super) fn write(target: &mut dyn RowsWrite, key: &[u8], row: &impl Serialize) {
+pub(super) fn write(target: &mut dyn RowsWrite, key: &[u8], row: &impl rows::StoredRow) {
     target.put(key, rows::encode(row, 64));
 }
 
 /// Writes a row whose key has never been used before.
-pub(super) fn write_new(target: &mut dyn RowsWrite, key: &[u8], row: &impl Serialize) {
+pub(super) fn write_new(target: &mut dyn RowsWrite, key: &[u8], row: &impl rows::StoredRow) {
     target.put_new(key, rows::encode(row, 64));
 }
 
 pub(super) fn read_counts(source: &dyn RowsRead) -> Result<CountsRow, storage::Error> {
     Ok(read(source, &layout::counts())?.unwrap_or_default())
+}
+
+rows::stored_rows! {
+    blob_ref: BlobRefRow,
+    counts: CountsRow,
+    dead_letter: DeadLetterRow,
+    head: HeadRow,
+    idempotency: IdempotencyRow,
+    inbox: InboxRow,
+    outbox: RoutedMessage,
+    receive_cursor: ReceiveCursorRow,
+    send_cursor: SendCursorRow,
+    timer: TimerRow,
 }

@@ -130,6 +130,8 @@ pub(crate) fn clear_contacts(
     Ok(())
 }
 
+rows::stored_rows!(contact: ContactState);
+
 #[cfg(test)]
 mod tests {
     use heliograph_storage::MemoryRows;

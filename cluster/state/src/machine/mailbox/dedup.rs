@@ -427,6 +427,11 @@ fn distance(first: u64, short: u32) -> u64 {
     short.wrapping_sub(first as u32).into()
 }
 
+rows::stored_rows! {
+    dedup_bucket: BucketRow,
+    dedup_statuses: ByteBuf,
+}
+
 #[cfg(test)]
 mod tests {
     use heliograph_storage::MemoryRows;

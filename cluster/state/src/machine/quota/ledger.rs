@@ -262,6 +262,8 @@ fn read_uncached(
     Ok(rows::read(source, &layout::usage(account, false))?.unwrap_or_default())
 }
 
+rows::stored_rows!(usage: UsageTotals);
+
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::storage::{NetworkId, StorageOwner};

@@ -1,11 +1,12 @@
 //! Stored values of a shard's rows.
 //!
-//! A value is a version byte followed by positional MessagePack. Add new fields at the end, under a
-//! new version, and keep older versions readable.
+//! A value is a version byte followed by positional MessagePack. Add new fields at the end, with a
+//! default, and leave them out until the cluster has enabled their feature.
 
 pub(crate) mod layout;
 pub(crate) mod pager;
 pub(crate) mod senders;
+mod stored;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -15,6 +16,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned, ser::SerializeStruct as _};
 
 use self::senders::{SenderCharge, SendersRow};
+pub(super) use self::stored::{StoredRow, stored_rows};
 use super::{
     Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason, types::impl_byte_code,
 };
@@ -437,7 +439,7 @@ pub(super) fn write_epoch(rows: &mut dyn RowsWrite, floor: Epoch) {
 }
 
 /// Encodes a row's value as a version byte followed by MessagePack.
-pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
+pub(super) fn encode<T: StoredRow>(row: &T, bytes_hint: usize) -> Bytes {
     let mut value = Vec::with_capacity(1 + bytes_hint);
     value.push(VERSION);
     rmp_serde::encode::write(&mut value, row).expect("serializing a row into a Vec cannot fail");
@@ -467,6 +469,17 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, stora
 /// Builds the storage error for a corrupt row.
 pub(super) fn corruption(reason: &'static str) -> storage::Error {
     storage::Error::Corruption { path: PathBuf::from("rows"), offset: 0, reason }
+}
+
+stored_rows! {
+    api_key: ApiKeyRow,
+    charges: Vec<Charge>,
+    clock: ClockRow,
+    device: DeviceRow,
+    gaps: GapsRow,
+    mailbox: MailboxRow,
+    message: MessageRow<'_>,
+    seq_floor: SeqFloorRow,
 }
 
 #[cfg(test)]

@@ -244,7 +244,8 @@ mod tests {
             row.add(approved, MessageOrigin::EstablishedDevice, u64::MAX / 10_000);
         }
         row.usage.iter_mut().for_each(|usage| usage.messages = u32::MAX);
-        let row = rows::encode(&row, 0);
+        let mailbox = rows::MailboxRow { senders: Some(row.into()), ..Default::default() };
+        let row = rows::encode(&mailbox, 0);
         assert!(row.len() + 1024 < heliograph_storage::MAX_VALUE_BYTES, "{}", row.len());
     }
 }

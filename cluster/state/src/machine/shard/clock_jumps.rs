@@ -50,6 +50,8 @@ impl ShardStateMachine {
     }
 }
 
+rows::stored_rows!(calendar: Calendar);
+
 #[cfg(test)]
 mod tests {
     //! Tests of how a shard handles its messages, timers and dates when the wall clock jumps.

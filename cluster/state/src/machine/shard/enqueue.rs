@@ -1,13 +1,15 @@
 //! Stores messages in mailboxes. It keeps each connection's messages in order, detects duplicates
 //! and enforces quotas.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        BlobOwner, Charge, CommandOutcome, Effect, Enqueue, MessageOrigin,
+        BlobOwner, Charge, CommandOutcome, Effect, Enqueue, MessageOrigin, ReceiptCommand,
         apply_context::ApplyContext,
         blobs::BlobTracker,
         mailbox::{
@@ -264,7 +266,8 @@ fn store_blob_and_receipt(
     }
     if let Some(receipt) = &enqueue.receipt {
         let key = layout::receipt(&enqueue.mailbox, (priority, seq));
-        target.put(&key, rows::encode(&(enqueue.sender_fingerprint, receipt), RECEIPT_BYTES));
+        let row = (enqueue.sender_fingerprint, Cow::Borrowed(&**receipt));
+        target.put(&key, rows::encode(&row, RECEIPT_BYTES));
         mailbox.senders.get_or_insert_default().pending_receipts += 1;
     }
     Ok(())
@@ -295,3 +298,5 @@ fn build_message(
         blob: enqueue.blob.as_ref().map(|uploaded| uploaded.blob.clone().into()),
     }
 }
+
+rows::stored_rows!(receipt: (u64, Cow<'_, ReceiptCommand>));
