@@ -4,6 +4,7 @@
 
 mod backup_format;
 mod checkpoint;
+mod data_dir;
 mod fixture_node;
 mod format1;
 mod format2;
