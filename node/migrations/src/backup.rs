@@ -104,6 +104,12 @@ impl<'a> Conversion<'a> {
         &self.survey.losses
     }
 
+    /// Returns `true` if the converted cluster serves only the listed Mosaic users, with a private
+    /// inbox. The backup does not say which policies the old cluster had.
+    pub fn restricts_mosaic(&self) -> bool {
+        self.survey.has_mosaic_data
+    }
+
     /// Writes the converted snapshots to `target`, and returns their manifest.
     ///
     /// `scratch` and `target` must be empty. `on_progress` is called as by [`Self::plan`].

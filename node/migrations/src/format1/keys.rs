@@ -81,6 +81,11 @@ pub(super) mod kind {
     pub(crate) const DEVICE_LIST: u16 = 53;
     pub(crate) const NOTICE_LIMIT: u16 = 54;
 
+    /// Returns `true` for the kinds of the Mosaic frontend.
+    pub(crate) fn is_mosaic(kind: u16) -> bool {
+        (AUTHOR..=MOSAIC_INBOX).contains(&kind)
+    }
+
     /// Returns `true` for groups, and for the device lists that told groups about a user's devices.
     /// Format 2 accepts neither without the signatures of users, which format 1 never had.
     pub(crate) fn is_left_out(kind: u16) -> bool {

@@ -25,15 +25,20 @@ const REMOVED_SETTINGS: [(&str, u64); 5] = [
 
 /// Returns the settings that format 2 has added, with their defaults. A cluster stores each
 /// setting, so that a later release can change a default without changing existing clusters.
-fn added_settings() -> [(&'static str, Value); 7] {
+///
+/// Format 1 kept Mosaic's policies in the configuration file, which no backup has. A server that was
+/// in use gets the strictest policies, because the defaults would open a private server.
+fn added_settings(has_mosaic_data: bool) -> [(&'static str, Value); 7] {
+    let (users, inbox) =
+        if has_mosaic_data { ("allowlist", "private") } else { ("everyone", "public") };
     [
         ("guests-per-user", 0.into()),
         ("mosaic-anonymous-retention", (30 * 24 * 60 * 60 * 1000_u64).into()),
         ("mosaic-anonymous-size", (1024 * MIB).into()),
-        ("mosaic-inbox", "public".into()),
+        ("mosaic-inbox", inbox.into()),
         ("mosaic-roles", array!["outbox", "inbox", "encryption"]),
         ("mosaic-sender-size", (16 * MIB).into()),
-        ("mosaic-users", "everyone".into()),
+        ("mosaic-users", users.into()),
     ]
 }
 
@@ -64,14 +69,14 @@ impl Topology {
     }
 
     /// Writes the topology in format 2. It keeps the desired state, which a restore replaces.
-    pub(super) fn convert(self, output: &Output) -> Result<()> {
+    pub(super) fn convert(self, has_mosaic_data: bool, output: &Output) -> Result<()> {
         let mut topology = values::decode(&self.0)?;
         let is_known = |(key, _): &(Value, Value)| {
             REMOVED_SETTINGS.iter().all(|(name, _)| key.as_str() != Some(name))
         };
         let settings = stored_settings(&mut topology)?;
         settings.retain(is_known);
-        settings.extend(added_settings().map(|(name, value)| (name.into(), value)));
+        settings.extend(added_settings(has_mosaic_data).map(|(name, value)| (name.into(), value)));
         // extensions.replaced_settings
         entries(topology.fields(7)?[6].items()?.get_mut(6).ok_or(Malformed)?)?.retain(is_known);
         let bytes = values::write(&self.0[..1], &topology);

@@ -108,7 +108,7 @@ pub(crate) fn convert(
             true => Ok(()),
             false => output.copy(key, row),
         })?;
-        topology.convert(&output)?;
+        topology.convert(survey.has_mosaic_data, &output)?;
         return Ok((output.finish(target)?, 0));
     };
     let (ledger, mailbox, head, counts) = Default::default();

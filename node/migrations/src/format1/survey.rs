@@ -31,6 +31,7 @@ pub struct Losses {
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     pub(crate) losses: Losses,
+    pub(crate) has_mosaic_data: bool,
     pub(super) clocks: BTreeMap<GroupId, Clock>,
     /// The owner of a plan, by the name of each account that a queued message adds to the plan.
     /// Format 2 refuses such a message unless the account has named the owner.
@@ -80,6 +81,7 @@ impl Survey {
             {
                 *found.left_out.entry((entity.kind, entity.slot.into())).or_default() += 1;
             }
+            Key::Entity(key) => self.has_mosaic_data |= kind::is_mosaic(key.entity.kind),
             Key::Shard { kind: shard::CLOCK, .. } => {
                 found.clock.now_ms = values::decode(row)?[0].unsigned()?;
             }

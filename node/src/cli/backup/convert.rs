@@ -28,6 +28,8 @@ pub(super) struct ConversionReport {
     format: u32,
     /// The data that is not restored.
     left_out: Losses,
+    /// Whether Mosaic gets the strictest policies instead of the defaults.
+    restricts_mosaic: bool,
     /// The value for `restore --confirm-plan`, or `None` if no data is lost.
     pub(super) plan_id: Option<String>,
 }
@@ -58,8 +60,16 @@ impl ConversionReport {
         if !settings.is_empty() {
             text += &format!("These settings no longer exist: {}.\n", settings.join(", "));
         }
-        text + "The former `[mosaic]` policies are cluster settings now, and have their defaults.\n\
-                See \"Restore a backup of 0.3.0-rc.1\" in docs/guides/backup.md.\n\n"
+        if self.restricts_mosaic {
+            text += "MOSAIC IS RESTRICTED to its listed users, with a private inbox, because the \
+                     backup does not
+contain its policies. Set `mosaic-users` and `mosaic-inbox` to \
+                     open it again.
+";
+        }
+        text + "See \"Restore a backup of 0.3.0-rc.1\" in docs/guides/backup.md.
+
+"
     }
 }
 
@@ -95,7 +105,8 @@ impl<'a> ConversionPlan<'a> {
         let left_out = conversion.losses().clone();
         let counts = (left_out.groups, left_out.device_lists);
         let plan_id = (counts != (0, 0)).then(|| plan_id(&(&manifest.backup_id, counts)));
-        let report = ConversionReport { format: source.format as u32, left_out, plan_id };
+        let (format, restricts_mosaic) = (source.format as u32, conversion.restricts_mosaic());
+        let report = ConversionReport { format, left_out, restricts_mosaic, plan_id };
         Ok(Some(Self { report, source, conversion, to_exit_error }))
     }
 

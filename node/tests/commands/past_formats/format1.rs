@@ -155,7 +155,8 @@ fn backup_of_format_1_is_restored_only_after_the_loss_of_its_groups_is_confirmed
     let verified = verify.arg("--private-key-file").arg(fixture("format-1/backup.key")).output();
     let id = plan_id(&verified.unwrap());
     let left_out = json!({"groups": 2, "device_lists": 1, "settings": ["registrations-burst"]});
-    let report = json!({"format": 1, "left_out": left_out, "plan_id": id});
+    let report =
+        json!({"format": 1, "left_out": left_out, "restricts_mosaic": true, "plan_id": id});
 
     let refused = restore.run(&["--output=json"]);
     assert_eq!(refused.status.code(), CONFIGURATION_ERROR, "{refused:?}");
@@ -180,6 +181,14 @@ fn backup_of_format_1_is_restored_only_after_the_loss_of_its_groups_is_confirmed
 #[test]
 fn backup_of_format_1_keeps_its_contents_and_accepts_writes() {
     let mut restore = Restore::start();
+    let settings = restore.get_admin("status")["settings"].take();
+    assert_eq!([&settings["mosaic-users"], &settings["mosaic-inbox"]], ["allowlist", "private"]);
+    // The fixture's server was open to everyone, so the operator opens it again.
+    restore.operate("cluster set mosaic-inbox public");
+    restore.operate("cluster set mosaic-users everyone");
+    eventually_blocking(secs(60), || {
+        (restore.get_admin("mosaic/users")["serves"] == "everybody").ok_or(())
+    });
     restore.recording.replay(&restore.node.endpoints());
     continue_conversations(&restore);
     use_credentials(&restore);
