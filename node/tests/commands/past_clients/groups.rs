@@ -127,7 +127,7 @@ fn format_2_groups_continue_in_rust_client() {
 
 #[test]
 #[ignore = "requires faketime"]
-fn format_2_groups_continue_in_group_program() {
+fn interop_format_2_groups_continue_in_group_program() {
     let fixture = Fixture::copy();
     let program = |line: &str| {
         let mut command = Command::new("faketime");
