@@ -19,9 +19,6 @@ services:
       # The host cannot reach the container's loopback address. `ports` keeps the console private.
       HELIOGRAPH_ADMIN__LISTEN: 0.0.0.0:7401
       HELIOGRAPH_ADMIN__ALLOW_PLAINTEXT: "true"
-      # Docker can make clients from the Internet appear to have a private address, which may read
-      # the metrics by default.
-      HELIOGRAPH_METRICS__ALLOWED_CIDRS: '["127.0.0.0/8"]'
     ports:
       - "443:443"
       - "127.0.0.1:7401:7401"

@@ -297,6 +297,7 @@ impl ClusterLayout {
              private-key-file = {key:?}\nca-file = {ca:?}\n\n\
              {mesh_section}[client]\nlisten = \"{http}\"\n{client_section}\n\
              [admin]\nlisten = \"{admin}\"\ntoken-file = {token:?}\n\n\
+             [metrics]\nallowed-cidrs = [\"127.0.0.0/8\"]\n\n\
              [test-hooks]\n{limits}\n\
              [shutdown]\ntimeout = \"10s\"\n",
             limits = self.limits_section(),

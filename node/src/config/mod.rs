@@ -582,18 +582,19 @@ pub(crate) struct WebSection {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct HealthSection {
     /// A dedicated plain HTTP listen address for `/livez`, `/readyz` and `/metrics`. Do not expose
-    /// it to the Internet. If unset, only the client listener serves these paths.
+    /// it to the Internet. The client listener also serves the first two paths, and the admin
+    /// listener serves `/metrics` to callers with a token.
     pub(crate) listen: Option<SocketAddr>,
 }
 
 /// Settings that control which networks may read the Prometheus metrics.
-#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MetricsSection {
     /// The IP networks that may read `/metrics` on the client port. For a request through a proxy,
     /// the proxy must be in `client.trusted-proxies`, and the client's address must be in one of
-    /// these networks.
-    #[default(Subnet::private())]
+    /// these networks. Do not list the address of a TCP forwarder, because all of its clients have
+    /// that address.
     pub(crate) allowed_cidrs: Vec<Subnet>,
 }
 

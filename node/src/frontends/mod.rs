@@ -1,6 +1,8 @@
 //! Builds the node's protocol frontends from the configuration.
 
 mod address;
+#[cfg(test)]
+mod fixture_tests;
 #[cfg(feature = "mesh")]
 pub(crate) mod mesh;
 #[cfg(feature = "mosaic")]
@@ -75,13 +77,14 @@ pub(crate) fn build(
     security: impl Fn() -> Security,
     write_audit_line: fn(&str),
 ) -> anyhow::Result<Vec<Box<dyn Frontend>>> {
-    let health = HealthFrontend::new(recorder, config.metrics.allowed_cidrs.clone());
+    let health = HealthFrontend::new(recorder.clone(), config.metrics.allowed_cidrs.clone());
     let mut frontends: Vec<Box<dyn Frontend>> =
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
     if let Some(token) = load_admin_token(config)? {
         let audit_output = Some(AuditOutput { node: config.node.id, write_line: write_audit_line });
         let (ca_check, oidc) = (ca_check(config), load_oidc(&config.admin.oidc)?);
-        frontends.push(Box::new(AdminFrontend { token, ca_check, oidc, audit_output }));
+        let metrics = Arc::new(move || recorder.render());
+        frontends.push(Box::new(AdminFrontend { token, ca_check, oidc, audit_output, metrics }));
     }
     if let Some(acme) = acme {
         frontends.push(Box::new(acme));

@@ -26,6 +26,9 @@ pub(crate) const SHARDS: usize = 3;
 /// Number of Raft groups in a `heliograph dev` cluster: the shards plus the metadata group.
 pub(crate) const GROUPS: usize = SHARDS + 1;
 
+/// The section that lets a test read a node's metrics on its client port.
+pub(crate) const METRICS_CONFIG: &str = "[metrics]\nallowed-cidrs = [\"127.0.0.0/8\"]\n";
+
 /// The Ed25519 public key from RFC 8032, test 1. Arbitrary 32 bytes are not always a valid key.
 pub(crate) const PUBLIC_KEY: &str =
     "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
@@ -338,8 +341,9 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
         true => sections.replace("[test-hooks]\n", LIMITS_CONFIG),
         false => format!("{LIMITS_CONFIG}{sections}"),
     };
+    let metrics = if sections.contains("[metrics]\n") { "" } else { METRICS_CONFIG };
     let config = format!(
-        "{}\n[node]\nid = 1\ndata-dir = \"../data\"\n\n\
+        "{}\n{metrics}[node]\nid = 1\ndata-dir = \"../data\"\n\n\
          [peer]\nlisten = \"127.0.0.1:{}\"\ncertificate-file = \"node-1.crt\"\n\
          private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{sections}",
         cluster_toml.replace("[cluster]", &format!("[cluster]\n{cluster}")),

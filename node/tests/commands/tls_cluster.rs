@@ -44,7 +44,8 @@ impl TlsNode {
              private-key-file = \"node-{id}.key\"\nca-file = \"cluster-ca.crt\"\n\n\
              [client]\nlisten = \"127.0.0.1:{http}\"\ncertificate-file = \"node-{id}-https.crt\"\n\
              private-key-file = \"node-{id}-https.key\"\n\n\
-             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\n{}",
+             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\n{}{}",
+            support::METRICS_CONFIG,
             support::LIMITS_CONFIG
         );
         Self::spawn(dir, id, &edit(&text), http, admin)

@@ -32,7 +32,8 @@
 //! let secret = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
 //! let ca_check: CaCheck = std::sync::Arc::new(|_: &ClusterCa| false);
 //! let token = AdminToken::from_text(secret)?;
-//! let admin = AdminFrontend { token, ca_check, oidc: None, audit_output: None };
+//! let metrics = std::sync::Arc::new(String::new);
+//! let admin = AdminFrontend { token, ca_check, oidc: None, audit_output: None, metrics };
 //! let admin: Box<dyn Frontend> = Box::new(admin);
 //! let loopback = "127.0.0.1:0".parse()?;
 //! let config = ServerConfig {
@@ -72,6 +73,7 @@ mod identity_routes;
 mod last_backup;
 mod metrics;
 mod oidc;
+mod prometheus;
 mod routes;
 mod runbooks;
 mod secrets;
@@ -81,5 +83,6 @@ pub use audit::AuditOutput;
 pub use ca::{CaCheck, ClusterCa};
 pub use metrics::METRICS;
 pub use oidc::OidcConfig;
+pub use prometheus::RenderMetrics;
 pub use routes::{AdminFrontend, entity_handlers};
 pub use token::{AdminToken, AdminTokenError};

@@ -17,6 +17,7 @@ use crate::{
     identity_routes as identity,
     last_backup::{self, LAST_BACKUP},
     oidc::{self, OidcConfig},
+    prometheus::{self, RenderMetrics},
     secrets,
 };
 
@@ -30,6 +31,8 @@ pub struct AdminFrontend {
     pub oidc: Option<OidcConfig>,
     /// If set, every audit record is also written to this output.
     pub audit_output: Option<AuditOutput>,
+    /// The source of the page `/metrics`.
+    pub metrics: RenderMetrics,
 }
 
 impl AdminFrontend {
@@ -54,6 +57,7 @@ impl AdminFrontend {
             })
             .audit(&audit_log, AuditLog::record)
             .add("admin_audit", entities, routes!(audit::list))
+            .add("admin_metrics", &self.metrics, routes!(prometheus::read))
             .add("admin_whoami", &(), routes!(identity::whoami))
             .add(
                 "admin_tokens",

@@ -16,7 +16,7 @@ crate::codes! {
     /// Metrics were requested from outside the allowed monitoring networks.
     ADDRESS_NOT_ALLOWED = 403 "address_not_allowed", "Metrics are restricted to monitoring networks",
         "Connect from a network listed in the setting `metrics.allowed-cidrs`, or read the \
-         metrics from the node's separate port for health checks.";
+         metrics from the node's health port or admin port.";
     /// The caller's role does not allow this request to the admin API.
     ACCESS_DENIED = 403 "access_denied", "Your role does not allow this request", "Use a token with the role that the admin API reference names for this endpoint.";
     /// An operator has banned the device.

@@ -240,6 +240,8 @@ impl DevLayout {
             [admin]
             listen = (node.admin.to_string())
             token-file = (path(self.token_path()))
+            [metrics]
+            allowed-cidrs = (loopback.clone())
             [mesh]
             listen = (node.mqtt.to_string())
             trusted-networks = loopback

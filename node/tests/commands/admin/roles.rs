@@ -17,7 +17,7 @@ const OPERATIONS: [(&str, &str); 3] = [
     (
         "viewer",
         "getClusterStatus listPendingIssues getLastBackup getCaStatus whoami signOut listSecrets \
-         mesh_list_gateways mesh_get_gateway",
+         getMetrics mesh_list_gateways mesh_get_gateway",
     ),
     ("backup", "startBackup waitForSnapshot readSnapshotChunk readBlobChunk recordBackup"),
     (

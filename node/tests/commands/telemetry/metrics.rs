@@ -8,7 +8,10 @@ use expect_test::expect_file;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
-use crate::{node_process::SingleNode, support};
+use crate::{
+    node_process::SingleNode,
+    support::{self, HttpClient},
+};
 
 const INTRODUCTION: &str = "\
 # Metrics
@@ -21,8 +24,9 @@ metric that a node exports. The guide [Monitor a cluster](../guides/monitoring.m
 collect the metrics, and the [glossary](../glossary.md) explains terms such as blob, entity and
 shard.
 
-Each node serves `GET /metrics` at the address in the configuration key `health.listen`. Networks
-that you list in `metrics.allowed-cidrs` can also read `/metrics` on the client port. No label
+Each node serves `GET /metrics` at the address in the configuration key `health.listen`. The admin
+port serves the same path to callers with a [token](../guides/access.md) of any role. The client
+port serves it only to the networks in `metrics.allowed-cidrs`, which is empty by default. No label
 contains a device id or a client's address.
 ";
 /// The heading of each section of the page, and the name prefixes of the metrics in that section.
@@ -83,4 +87,30 @@ fn documented_metrics_are_exported_at_startup() {
     assert!(!has_day_bucket("heliograph_mesh_airtime_seconds"), "{exported}");
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     expect_file![path].assert_eq(&render_reference(&exported));
+}
+
+#[test]
+fn metrics_need_health_port_or_token_by_default() {
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+    let dir = tempfile::tempdir().unwrap();
+    support::init_tls(dir.path());
+    std::fs::write(dir.path().join("token"), TOKEN).unwrap();
+    let [health, admin] = [(); 2].map(|()| format!("127.0.0.1:{}", support::free_port()));
+    // An empty section keeps the default, which `configure_single_node` would otherwise replace.
+    let sections = format!(
+        "[metrics]\n[health]\nlisten = \"{health}\"\n\
+         [admin]\nlisten = \"{admin}\"\ntoken-file = \"../token\"\n"
+    );
+    let node = SingleNode::start_in(dir, "shards = 1", &sections);
+    let [health, admin] = [health, admin].map(|it| HttpClient::new(&format!("http://{it}")));
+    let read = |port: &HttpClient, token| {
+        let (status, body) =
+            eventually_blocking(secs(60), || port.get("/metrics", token).ok_or(()));
+        (status, body.to_string().contains("heliograph_cluster_ready"))
+    };
+    // Behind a TCP forwarder on the same machine, every client has this test's address.
+    assert_eq!(read(&node.client, ""), (403, false));
+    assert_eq!(read(&admin, ""), (401, false));
+    assert_eq!(read(&admin, TOKEN), (200, true));
+    assert_eq!(read(&health, ""), (200, true));
 }

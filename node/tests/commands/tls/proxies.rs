@@ -321,7 +321,7 @@ fn interop_clients_behind_haproxy_have_separate_registration_limits() {
 fn start_with_address_rules(dir: &Path) -> Vec<TlsNode> {
     let nodes = tls_cluster::start_with(dir, 397, |config| {
         let client = "[client]\ntrusted-proxies = [\"127.0.0.1\"]\n";
-        let config = replace_all(config, &[("[client]\n", client)]);
+        let config = replace_all(config, &[("[client]\n", client), (support::METRICS_CONFIG, "")]);
         format!(
             "{config}banned-networks = [\"{BANNED}\"]\n[metrics]\nallowed-cidrs = [\"{MONITOR}\"]\n\
              [proxy-protocol]\ntrusted-networks = [\"127.0.0.1\"]\noptional = true\n"
