@@ -252,6 +252,7 @@ def backups(run: Recorder) -> None:
     run.exit_code("init-tls", "--dir new --node 1=127.0.0.1")
     config = run.cluster.home / "new/node-1.toml"
     config.write_text(config.read_text().replace("/var/lib/heliograph", "restored"))
+    run("backup check-id", f"--into backups --config {config}")
     run("restore", f"{source} --config {config}")
     run("restore", f"{source} --config {config}", "data directory not empty")
     files = [path for path in (run.cluster.home / "backup").rglob("*") if path.is_file()]

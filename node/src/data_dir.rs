@@ -188,6 +188,15 @@ pub(crate) fn is_member(dir: &Path) -> bool {
     dir.join(EFFECTIVE_CONFIG_FILE).exists() || generation(dir).is_some()
 }
 
+/// Returns `true` if any store in the data directory `dir` contains more than the restore marker.
+pub(crate) fn has_data(dir: &Path) -> bool {
+    let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with(LOST_AND_FOUND);
+    STORES.iter().any(|store| match std::fs::read_dir(dir.join(store)) {
+        Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| is_ignored(it.path()))),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    })
+}
+
 /// Returns the number and path of the highest generation marker in `dir`.
 fn generation(dir: &Path) -> Option<(u64, PathBuf)> {
     let parse = |path: PathBuf| {
@@ -262,7 +271,7 @@ impl DataDir {
         check_format(path)?;
         check_keys(path, key_dir, true)?;
         let dir = Self::new(path, owner, create_and_lock(path)?);
-        if dir.has_data() {
+        if has_data(path) {
             check_restore_finished(path)?;
             return Err(DataDirError::NotEmpty(path.to_owned()));
         }
@@ -360,15 +369,6 @@ impl DataDir {
             return Err(DataDirError::MarkedForErasure(path.to_owned()));
         }
         owner.check_stores(path).map(|()| (dir, owner))
-    }
-
-    /// Returns `true` if the directory of any store contains more than the restore marker.
-    fn has_data(&self) -> bool {
-        let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with(LOST_AND_FOUND);
-        STORES.iter().any(|store| match std::fs::read_dir(self.path.join(store)) {
-            Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| is_ignored(it.path()))),
-            Err(error) => error.kind() != io::ErrorKind::NotFound,
-        })
     }
 
     /// Marks the restore of a backup as complete, by removing the marker that prevents the node

@@ -76,6 +76,18 @@ spec:
       {{- if .Values.restore.from }}
       # Only node 1 restores, and only onto an empty volume. The other nodes copy its data.
       initContainers:
+        {{- $folder := regexReplaceAll "/[^/]+/*$" .Values.restore.from "" }}
+        {{- if and .Values.backup.schedule (ne (trimSuffix "/" .Values.backup.destination) $folder) }}
+        {{- /* `restore` checks its own folder. The destination may need other credentials. */}}
+        - name: check-id
+          args: ["backup", "check-id", "--only-on-node", "1", "--into", {{ .Values.backup.destination | quote }}, "--config", "/etc/heliograph/heliograph.toml"]
+          {{- with .Values.backup.secretName }}
+          envFrom:
+            - secretRef: { name: {{ . | quote }}, optional: true }
+          {{- end }}
+          {{- include "heliograph.nodeContainer" (merge (dict "usesObjectStore" true) (pick . "Values" "Chart" "Release" "Capabilities")) | nindent 10 }}
+            {{- with include "heliograph.objectStoreMount" . }}{{ nindent 12 . }}{{ end }}
+        {{- end }}
         - name: restore
           {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
           args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--private-key-file", "/restore/key/private-key", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"{{ with .Values.restore.confirmPlan }}, "--confirm-plan", {{ quote . }}{{ end }}]

@@ -110,6 +110,7 @@ const EXAMPLES: &[&str] = &[
     "backup --to backup-1 --public-key {public-key}",
     "backup --into s3://backups/relay --keep 14 --public-key {public-key}",
     "backup check --into s3://backups/relay",
+    "backup check-id --into s3://backups/relay --config node-1.toml",
     "backup verify --from backup-1 --private-key-file backup.key",
     "backup restore-ca --from backup-1 --private-key-file backup.key --dir tls-new",
     "restore --from backup-1 --private-key-file backup.key --config node-1.toml",

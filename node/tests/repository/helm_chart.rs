@@ -331,14 +331,14 @@ fn interop_chart_container_commands_are_accepted_by_cli() {
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
     // `helm_membership` checks the commands that need Kubernetes.
     let commands = Vec::from_iter(commands.into_iter().filter(|it| it[0] != "kubernetes"));
-    assert_eq!(commands.len(), 7, "expected restore, backup, check, three sends and receive");
+    assert_eq!(commands.len(), 8, "expected restore, backup, two checks, three sends and receive");
     for command in commands {
         let heliograph = heliograph_command().args(&command).output().unwrap();
         // The arguments must parse. Each command then fails only because the pod's files or
         // services are missing.
         let expected_error = match &*command[0] {
+            _ if command.contains(&"--config".to_owned()) => "/etc/heliograph/heliograph.toml",
             "backup" => "--url",
-            "restore" => "/etc/heliograph/heliograph.toml",
             _ => "cannot read /tls/client-ca.crt",
         };
         assert!(

@@ -233,7 +233,29 @@ fn interop_only_backup_and_restore_get_the_web_identity_token() {
         }
     }
     users.sort_unstable();
-    assert_eq!(users, ["backup", "backup", "restore"]);
+    assert_eq!(users, ["backup", "backup", "check-id", "restore"]);
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn interop_restore_checks_another_backup_destination_with_its_own_credentials() {
+    for (from, expected) in [
+        ("s3://old/relay/a", json!([["check-id", "new-store"], ["restore", "old-store"]])),
+        ("s3://new/relay/a", json!([["restore", "old-store"]])),
+    ] {
+        let values = json!({
+            "backup": {
+                "schedule": "@daily", "destination": "s3://new/relay/", "secretName": "new-store",
+                "publicKeys": [BACKUP_PUBLIC_KEY],
+            },
+            "restore": { "from": from, "privateKeySecretName": "key", "secretName": "old-store" },
+        });
+        let objects = render(&values, &[]);
+        let pod = &find(&objects, "StatefulSet", "heliograph")["spec"]["template"]["spec"];
+        let found = items(&pod["initContainers"])
+            .map(|it| json!([it["name"], it["envFrom"][0]["secretRef"]["name"]]));
+        assert_eq!(found.collect::<Value>(), expected, "{from}");
+    }
 }
 
 #[test]
@@ -311,7 +333,7 @@ fn interop_exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
     }
     users.sort_unstable();
     users.dedup();
-    assert_eq!(users, ["heliograph", "recover", "restore"]);
+    assert_eq!(users, ["check-id", "heliograph", "recover", "restore"]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::{document_paths::root, feature_unification::resolved_dependencies};
 /// Packages that `cargo run` compiles on Linux x86-64, including those of the workspace.
 const MAX_PACKAGES: usize = 480;
 /// Commands of the `heliograph` binary, including those that only group other commands.
-const MAX_COMMANDS: usize = 135;
+const MAX_COMMANDS: usize = 136;
 /// Keys of the configuration file, including the cluster settings.
 const MAX_CONFIGURATION_KEYS: usize = 160;
 /// Values of the Helm chart.

@@ -33,6 +33,8 @@ pub(super) enum BackupCommand {
     Keygen(KeygenArgs),
     /// Raise an alarm if a new cluster's backup location holds the backups of an earlier cluster
     Check(CheckArgs),
+    /// Fail if a location holds a backup of the cluster id that a node is configured with
+    CheckId(CheckIdArgs),
     /// Check that a backup can be restored, without a cluster
     Verify(VerifyBackupArgs),
     /// Put a backup's client CA into a new cluster's certificates, so that clients keep their trust
@@ -113,6 +115,26 @@ pub(super) struct CheckArgs {
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `backup check-id`.
+#[derive(Debug, Args)]
+#[command(after_help = "A backup can be restored into each cluster id only once. `heliograph \
+    restore` checks the folder of its backup. Run this command first if the new cluster's backups \
+    go to another location.")]
+pub(super) struct CheckIdArgs {
+    /// Directory or `s3://BUCKET/FOLDER` in which the cluster's backups are created
+    #[arg(long, value_name = "LOCATION")]
+    pub(super) into: PathBuf,
+    /// Configuration file (TOML) of the node to restore
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: PathBuf,
+    /// Succeed without a check, unless this is the given node and its data directory is empty
+    #[arg(long, value_name = "ID")]
+    pub(super) only_on_node: Option<u16>,
+    /// Format of the command's output
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(super) output: OutputFormat,
 }
 
 /// Arguments of `backup keygen`.

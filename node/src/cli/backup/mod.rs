@@ -9,6 +9,7 @@
 //! - [`convert`]: converts a backup of format 1.
 //! - [`client_ca`]: backs up and restores the CA that clients trust.
 //! - [`check`]: looks for the backups of an earlier cluster.
+//! - [`used_id`]: refuses a second restore into one cluster id.
 //! - [`create`]: backs up a running cluster through the admin API.
 //! - [`verify`]: checks that a backup can be restored.
 //! - [`restore`]: restores one node of a new cluster from a backup, offline.
@@ -25,6 +26,7 @@ pub(crate) mod restore;
 mod retention;
 mod s3;
 mod source;
+mod used_id;
 mod verify;
 
 use self::args::BackupCommand;
@@ -40,6 +42,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
         None => create::run(&args.create),
         Some(BackupCommand::Keygen(args)) => keys::generate(&args.private_key_file),
         Some(BackupCommand::Check(args)) => check::run(args),
+        Some(BackupCommand::CheckId(args)) => used_id::run(args),
         Some(BackupCommand::Verify(args)) => verify::run(args),
         Some(BackupCommand::RestoreCa(args)) => client_ca::restore(args),
     }

@@ -9,6 +9,7 @@ use super::{
     client_ca,
     convert::{ConversionPlan, ConversionReport},
     source::OpenBackup,
+    used_id,
 };
 use crate::{
     cli::{
@@ -17,7 +18,7 @@ use crate::{
         runtime::block_on,
     },
     config::Config,
-    data_dir::{DataDir, DataDirError},
+    data_dir::{self, DataDir, DataDirError},
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
@@ -49,6 +50,14 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         print_skipped(args, &format!("this node copies its data from node {node}"));
         return Ok(());
     }
+    // A used id leaves the directory unchanged, so that the node can still rejoin its cluster.
+    let id_lookup = match data_dir::has_data(&config.node.data_dir) {
+        true => Ok(None),
+        false => used_id::find_backup_beside(&args.source.from, &config),
+    };
+    if let Ok(backup) = &id_lookup {
+        used_id::refuse(backup.clone(), &config)?;
+    }
     // Write the marker first, so that the node cannot start empty if the backup is unreadable.
     let (owner, key_dir) = (serve::data_dir_owner(&config), config.storage.key_dir.as_deref());
     let dir = match DataDir::start_restore(&config.node.data_dir, owner, key_dir) {
@@ -58,6 +67,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         }
         result => result.or_exit(ExitReason::DataDirectory)?,
     };
+    id_lookup?;
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(&source.manifest, &cluster).map_err(to_exit_error)?;

@@ -65,16 +65,8 @@ impl BackupRepository {
     /// Lists the names of the backups, oldest first. Each name comes with a flag that is `true` if
     /// the backup is complete. Ignores files and directories whose names are not timestamps.
     pub(super) async fn list(&self) -> Result<Vec<(String, bool)>, ExitError> {
-        let names = match self {
-            Self::Directory(dir) => {
-                let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
-                let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
-                names.map(str::to_owned).collect()
-            }
-            Self::S3(bucket) => bucket.list_children().await?,
-        };
         let mut backups = Vec::new();
-        for name in names.into_iter().filter(|name| is_backup_name(name)) {
+        for name in self.children().await?.into_iter().filter(|name| is_backup_name(name)) {
             let is_complete = match self {
                 Self::Directory(dir) => dir.join(&name).join(MANIFEST_FILE).exists(),
                 Self::S3(bucket) => bucket.join(&name).has_manifest().await?,
@@ -83,6 +75,41 @@ impl BackupRepository {
         }
         backups.sort_unstable();
         Ok(backups)
+    }
+
+    /// Lists the names of everything in the repository, in no order.
+    async fn children(&self) -> Result<Vec<String>, ExitError> {
+        match self {
+            Self::Directory(dir) => {
+                let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
+                let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
+                Ok(names.map(str::to_owned).collect())
+            }
+            Self::S3(bucket) => bucket.list_children().await,
+        }
+    }
+
+    /// Returns the location of the newest backup whose cluster had this configured id. Unlike the
+    /// other methods, this one also finds backups that an operator has named.
+    pub(super) async fn newest_of_cluster_id(&self, id: &str) -> Result<Option<String>, ExitError> {
+        let mut newest = None;
+        for name in self.children().await? {
+            let manifest = self.read(&name, MANIFEST_FILE).await?;
+            // Only two fields are read, so that a manifest of any format counts.
+            let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap_or_default();
+            if manifest["cluster_id"] == id {
+                newest = newest.max(Some((manifest["begun_ms"].as_u64(), name)));
+            }
+        }
+        Ok(newest.map(|(_, name)| self.location(&name)))
+    }
+
+    /// Returns the path or URL of the backup `name`.
+    fn location(&self, name: &str) -> String {
+        match self {
+            Self::Directory(dir) => dir.join(name).display().to_string(),
+            Self::S3(bucket) => bucket.join(name).to_string(),
+        }
     }
 
     /// Deletes the incomplete backups of `cluster` that no process is writing.
@@ -156,11 +183,7 @@ impl BackupRepository {
                 newest.push((owner, name));
             }
         }
-        let locations = newest.into_iter().map(|(_, name)| match self {
-            Self::Directory(dir) => dir.join(name).display().to_string(),
-            Self::S3(bucket) => bucket.join(&name).to_string(),
-        });
-        Ok(locations.collect())
+        Ok(newest.iter().map(|(_, name)| self.location(name)).collect())
     }
 
     /// Returns `true` if the backup `name` was taken from `cluster`.

@@ -5,5 +5,6 @@ mod backup_verify;
 mod garage;
 mod lost_blobs;
 mod lost_directory;
+mod repeated_restore;
 mod verify;
 mod wrapping_key;
