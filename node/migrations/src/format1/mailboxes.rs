@@ -13,7 +13,7 @@ use super::{
     values::{self, Shape as _, array},
 };
 
-/// How long before its registration a device's delegations may have been issued.
+/// The time by which a delegation may be older than its device's registration.
 const DELEGATION_SKEW_MS: u64 = 5 * 60 * 1000;
 /// The start of a message's content if MOSA metadata follows.
 const METADATA_MAGIC: &[u8] = b"\xffMOSA annex v1\r\n";

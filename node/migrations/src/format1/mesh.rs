@@ -69,7 +69,7 @@ const CREATED_SEQ: usize = 10;
 const INBOX_CLASS: (&str, u8) = ("Opened", 3);
 /// The owner of the node numbers of deleted accounts.
 const DELETED_ACCOUNT: &str = "gone";
-/// How long format 2 keeps such a number reserved.
+/// The time for which format 2 keeps such a number reserved.
 const RETIRED_NUMBER_TTL_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 
 /// Converts the data row `name` of `entity`.

@@ -12,7 +12,7 @@ use indicatif::HumanBytes;
 use tokio::time::Instant;
 
 use super::{Finding, Problem};
-use crate::{config::Config, serve};
+use crate::{config::Config, data_dir, serve};
 
 /// Number of fsync calls to time. Fsync latency matters because every message waits for one.
 const FSYNC_SAMPLES: usize = 20;
@@ -55,6 +55,12 @@ fn check_clock() -> Finding {
 fn check_disk(config: &Config) -> Finding {
     let dir = &config.node.data_dir;
     let path = dir.display();
+    // The measurement writes a file.
+    if data_dir::check_format(dir).is_err() {
+        let message = format!("{path} has a format that this release cannot open");
+        return Problem::skipped(message, "follow the steps in the first error")
+            .into_finding("disk");
+    }
     let measurement =
         serve::measure_disk(dir).and_then(|disk| Ok((disk, measure_fsync_latency(dir)?)));
     let measurement = measurement.map_err(|error| match error.kind() {

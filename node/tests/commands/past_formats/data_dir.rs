@@ -31,8 +31,10 @@ fn change_times(path: &Path) -> BTreeMap<PathBuf, (i64, i64)> {
 fn assert_refused(prepare: impl FnOnce(&Path), expected: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());
-    let (config, data) =
-        (support::configure_single_node(dir.path(), "", ""), dir.path().join("data"));
+    let client =
+        format!("[client]\nlisten = \"127.0.0.1:{}\"\ntls = \"off\"\n", support::free_port());
+    let config = support::configure_single_node(dir.path(), "", &client);
+    let data = dir.path().join("data");
     fs::remove_dir_all(&data).unwrap();
     prepare(&data);
     let before = change_times(&data);
