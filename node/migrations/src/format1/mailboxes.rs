@@ -9,7 +9,7 @@ use super::{
     RowError::Malformed,
     keys::{self, mailbox},
     ledger::{self, Payer},
-    shard::Shard,
+    shard::{OpenMailbox, Shard},
     values::{self, Shape as _, array},
 };
 
@@ -21,17 +21,6 @@ const METADATA_MAGIC: &[u8] = b"\xffMOSA annex v1\r\n";
 const MAX_SENDERS: usize = 2100;
 /// The `MessageOrigin` of a notice in format 1, and of a subscribed notice in format 2.
 const NOTICE_ORIGINS: (u64, u64) = (3, 4);
-
-/// A mailbox row, whose totals are recomputed because its messages change their size.
-pub(super) struct OpenMailbox {
-    key: Vec<u8>,
-    /// queues, bytes, total_accepted, and optionally senders and retained
-    row: Value,
-    bytes: u64,
-    retained_bytes: u64,
-    /// The number and size of each sender's messages, and whether the sender is a new device.
-    senders: BTreeMap<u64, (u64, u64, bool)>,
-}
 
 impl OpenMailbox {
     fn new(key: &[u8], mut row: Value) -> Result<Self> {

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use rmpv::Value;
 
-use super::{clock::Clock, ledger::Ledger, mailboxes::OpenMailbox, output::Output};
+use super::{clock::Clock, ledger::Ledger, output::Output};
 
 /// A shard that is being converted.
 pub(super) struct Shard<'a> {
@@ -21,6 +22,17 @@ pub(super) struct Shard<'a> {
     /// The key and value of the last entity's head, which exists only with a data row.
     pub(super) head: Option<(Vec<u8>, Bytes)>,
     pub(super) counts: Counts,
+}
+
+/// A mailbox row, whose totals are recomputed because its messages change their size.
+pub(super) struct OpenMailbox {
+    pub(super) key: Vec<u8>,
+    /// queues, bytes, total_accepted, and optionally senders and retained
+    pub(super) row: Value,
+    pub(super) bytes: u64,
+    pub(super) retained_bytes: u64,
+    /// The number and size of each sender's messages, and whether the sender is a new device.
+    pub(super) senders: BTreeMap<u64, (u64, u64, bool)>,
 }
 
 /// The numbers of converted rows that the shard keeps count of.

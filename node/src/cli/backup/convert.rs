@@ -88,6 +88,17 @@ pub(super) struct ConvertedBackup {
     _dir: TempDir,
 }
 
+impl OpenBackup {
+    /// Returns the manifest and the snapshots to restore, which are those of `converted` if it is
+    /// given.
+    pub(super) fn contents<'a>(
+        &'a self,
+        converted: Option<&'a ConvertedBackup>,
+    ) -> (&'a Manifest, &'a SnapshotStore) {
+        converted.map_or((&self.manifest, &self.snapshots), |it| (&it.manifest, &it.snapshots))
+    }
+}
+
 impl<'a> ConversionPlan<'a> {
     /// Examines a backup without writing anything. Returns `None` if it needs no conversion.
     pub(super) fn new(

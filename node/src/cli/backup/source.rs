@@ -13,7 +13,6 @@ use tempfile::TempDir;
 
 use super::{
     args::SourceArgs,
-    convert::ConvertedBackup,
     directory::{self, BLOBS_DIR, GROUPS_DIR, KEYS_FILE, MANIFEST_FILE},
     keys::BackupKeys,
     retention::BackupRepository,
@@ -62,15 +61,6 @@ impl OpenBackup {
             blobs.context("cannot open the backup's blobs").or_exit(ExitReason::DataDirectory)?;
         let client_ca = keys.client_ca;
         Ok(Self { manifest, format, snapshots, client_ca, blobs, _download: download })
-    }
-
-    /// Returns the manifest and the snapshots to restore, which are those of `converted` if it is
-    /// given.
-    pub(super) fn contents<'a>(
-        &'a self,
-        converted: Option<&'a ConvertedBackup>,
-    ) -> (&'a Manifest, &'a SnapshotStore) {
-        converted.map_or((&self.manifest, &self.snapshots), |it| (&it.manifest, &it.snapshots))
     }
 
     /// Returns the backup's blobs, if it has any.
