@@ -537,6 +537,8 @@ async function testUpgrade(browser) {
   await anna.createGroupLink("During the upgrade");
   isModuleHeld = false;
   await eventually(async () => (await loadedVersions()) === version);
+  // The reload opens the group again, which hides the list on a phone.
+  await anna.title("During the upgrade").waitFor();
   await anna.createGroupLink("After the upgrade");
 }
 
