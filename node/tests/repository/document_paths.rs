@@ -8,8 +8,17 @@ use std::{
 };
 
 /// The top-level folders with which a path in the repository starts.
-const FOLDERS: [&str; 8] =
-    ["api/", "chaos-tests/", "cluster/", "docs/", "helm/", "node/", "storage/", "transport/"];
+const FOLDERS: [&str; 9] = [
+    "api/",
+    "chaos-tests/",
+    "cluster/",
+    "docs/",
+    "helm/",
+    "node/",
+    "storage/",
+    "transport/",
+    "util/",
+];
 /// A quoted name with this many words is a test. Fields and error codes have shorter names.
 const MIN_TEST_NAME_WORDS: usize = 5;
 /// Files and folders that are not searched for references to the documentation. They are either

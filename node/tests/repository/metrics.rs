@@ -18,10 +18,10 @@ const CRATES: [&str; 16] = [
     "cluster",
     "cluster/api",
     "node",
-    "node/util/cache",
-    "node/util/tasks",
     "storage",
     "transport",
+    "util/cache",
+    "util/tasks",
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 

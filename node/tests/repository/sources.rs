@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 /// The folders that contain production code.
-const FOLDERS: [&str; 5] = ["api", "cluster", "node", "storage", "transport"];
+const FOLDERS: [&str; 6] = ["api", "cluster", "node", "storage", "transport", "util"];
 
 /// Returns the path and the text of each Rust file, except for files that contain only tests.
 pub(crate) fn production_sources() -> Vec<(String, String)> {

@@ -22,7 +22,7 @@ pub fn quic_frames(mut input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../../../chaos-tests/fuzz/corpus.rs"]
+#[path = "../../../chaos-tests/fuzz/corpus.rs"]
 mod corpus;
 
 #[cfg(test)]
