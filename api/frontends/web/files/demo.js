@@ -5,7 +5,7 @@
 import { discoverRelay, Session } from "./app/session.js";
 import { renderStatusLabel } from "./chat-view.js";
 import { $, createElement } from "./dom.js";
-import { errorMessage } from "./errors.js";
+import { errorMessage, failure } from "./errors.js";
 import { translate } from "./i18n.js";
 import { fetchStatus, nodeUrls } from "./nodes.js";
 
@@ -147,7 +147,7 @@ class Phone {
 }
 
 async function startPhones(nodes) {
-  if (!window.isSecureContext) throw new Error(translate("messaging_requires_https"));
+  if (!window.isSecureContext) throw failure("insecure_page");
   const relay = await discoverRelay();
   const phones = ["Alice", "Bob"].map((name, index) => new Phone(name, nodes[index % nodes.length], nodes, relay));
   await Promise.all(phones.map((phone) => phone.connect()));

@@ -1,8 +1,8 @@
 // The reminder to save the recovery phrase, which the messenger and the radio page share. Its
 // markup is in phrase.html.
 
-import { $, createElement, runAction } from "./dom.js";
-import { errorMessage } from "./errors.js";
+import { bindAction } from "./actions.js";
+import { $, createElement } from "./dom.js";
 import { translate } from "./i18n.js";
 import { entropyToPhrase, loadWordList } from "./recovery-phrase.js";
 
@@ -22,10 +22,9 @@ export function initPhraseBackup(entropy, openDialog, erase) {
     $("ol", section).replaceChildren(...words.map((word) => createElement("li", word)));
   };
   const confirmSaved = async () => {
-    if (!confirm(translate("phrase_erase_confirm"))) return;
     await erase();
     [entropy, section.open, reminder.hidden, section.hidden] = [undefined, false, true, true];
     section.closest("dialog").close();
   };
-  button.onclick = () => runAction(button, confirmSaved, (error) => alert(errorMessage(error)));
+  bindAction(button, confirmSaved, { question: translate("phrase_erase_confirm") });
 }

@@ -1,8 +1,8 @@
 // The quotes, reactions and message actions that the messenger and the radio page share. Their
 // styles are in chat.css, and the markup of the reply bar is in reply-bar.html.
 
-import { $, createElement, runAction } from "./dom.js";
-import { errorMessage } from "./errors.js";
+import { bindAction } from "./actions.js";
+import { $, createElement } from "./dom.js";
 import { translate } from "./i18n.js";
 
 // The reactions that the pages offer. Other apps can send any emoji.
@@ -33,9 +33,9 @@ export function renderReactions(reactions) {
   return row;
 }
 
-function renderButton(label, action, className = "") {
+function renderButton(label, action, className = "", question = undefined) {
   const button = createElement("button", label, `secondary ${className}`);
-  button.onclick = () => runAction(button, action, (error) => alert(errorMessage(error)));
+  bindAction(button, action, { question });
   return button;
 }
 
@@ -47,7 +47,7 @@ export function renderReplyActions(react, reply) {
   return row;
 }
 
-export const renderDeleteButton = (action) => renderButton(translate("delete_message"), action);
+export const renderDeleteButton = (action, question) => renderButton(translate("delete_message"), action, "", question);
 
 // Manages the quote above the compose form. `start` begins a reply to `target`, and `take` ends the
 // reply and returns its target, if there is one.

@@ -1,7 +1,7 @@
 // The pages' side of the service worker in worker.js: its registration, and push notifications.
 
-import { $, runAction } from "./dom.js";
-import { errorMessage } from "./errors.js";
+import { bindAction } from "./actions.js";
+import { $ } from "./dom.js";
 
 const ICON = new URL("icon-192.png", import.meta.url).href;
 
@@ -55,12 +55,9 @@ export async function initNotifications(relay, store, onChange) {
     await subscription.unsubscribe();
     subscription = undefined;
   };
-  button.onclick = async () => {
-    // Safari and Firefox ask for the permission only during a click, so no request may come first.
-    const turnOn = () => Notification.requestPermission().then(subscribe);
-    await runAction(button, isActive() ? unsubscribe : turnOn, (error) => alert(errorMessage(error)));
-    render();
-  };
+  // Safari and Firefox ask for the permission only during a click, so no request may come first.
+  const turnOn = () => Notification.requestPermission().then(subscribe);
+  bindAction(button, () => (isActive() ? unsubscribe() : turnOn()).finally(render));
   render();
   // After a failure, the toggle shows whether a subscription remains, and the next visit tries again.
   if (pushEndpoint && Notification.permission === "granted") await subscribe().catch(() => {});

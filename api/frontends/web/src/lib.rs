@@ -81,7 +81,8 @@ type Asset = (&'static str, &'static [u8]);
 /// The assets that all pages share.
 const ASSETS: &[Asset] = assets! {
     "" from "../files/":
-    "style.css" "home.css" "chat.css" "main.js" "demo.js" "bytes.js" "chat-view.js" "database.js"
+    "style.css" "home.css" "chat.css" "main.js" "demo.js" "actions.js" "bytes.js" "chat-view.js"
+    "database.js"
     "dom.js" "errors.js" "i18n.js" "nodes.js" "phrase-view.js" "recovery-phrase.js" "reply-view.js"
     "service-worker.js" "icon.svg" "icon-192.png" "icon-512.png"
     // The English BIP 39 word list, taken from the `bip39` crate (CC0).

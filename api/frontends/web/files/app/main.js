@@ -2,6 +2,7 @@
 
 import { Database } from "../database.js";
 import { $ } from "../dom.js";
+import { failure } from "../errors.js";
 import { translate } from "../i18n.js";
 import { registerServiceWorker } from "../service-worker.js";
 import { formatLink, fromJoinField, parseLink } from "./formats.js";
@@ -76,7 +77,7 @@ function initLinks(messenger) {
 }
 
 async function start() {
-  if (!window.isSecureContext) throw new Error(translate("messaging_requires_https"));
+  if (!window.isSecureContext) throw failure("insecure_page");
   // The module downloads while the visitor reads the first screen. The session reports a failure.
   loadMls().catch(() => {});
   const database = new Database(NAME);

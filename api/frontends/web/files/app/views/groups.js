@@ -1,6 +1,7 @@
 // The dialogs that create a group, invite to it and change its members.
 
 import { $, createElement } from "../../dom.js";
+import { failure } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { onClick, onSubmit, openDialog, showError, showLink } from "./forms.js";
 import { chatHash, labelWithId, userLabel } from "./labels.js";
@@ -93,7 +94,7 @@ export async function showMembers(messenger, chat) {
     $(".close", dialog).focus();
   };
   onSubmit(form, async () => {
-    if (!chosenUsers(form).length) throw new Error(translate("choose_members"));
+    if (!chosenUsers(form).length) throw failure("no_members");
     await messenger.addMembers(chat, chosenUsers(form)).then(render);
   });
   await render();
