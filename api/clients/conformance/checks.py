@@ -132,16 +132,34 @@ async def retries_repeat_the_same_message(context, language):
 
 async def permanent_errors_are_not_retried(context, language):
     device, peer = await context.start(language, "cli")
-    for status, problem in [
-        (403, {"code": "not_accepted"}),
-        (401, {"code": "timestamp_skewed", "server_time": 1}),
+    for status, problem, attempts in [
+        (403, {"code": "not_accepted"}, 1),
+        (401, {"code": "timestamp_skewed", "server_time": 1}, 2),
     ]:
         device.network.requests.clear()
         body = {"detail": "Injected.", **problem}
         device.network.hook = lambda request, response=(status, body): request.respond(*response)
         error = await rejection(device.send(peer, b"rejected"), "a rejected send succeeded")
         require(error.code == problem["code"], f"the error has the code {error.code!r}")
-        require(len(device.network.requests) == 1, f"the SDK retried after {problem['code']}")
+        made = len(device.network.requests)
+        require(made == attempts, f"the SDK made {made} requests that got {problem['code']}")
+    device.network.hook = lambda request: None
+    await device.send(peer, b"after the relay has reported a wrong time")
+
+
+async def device_with_a_wrong_clock_sends_and_receives(context, language):
+    for error in [600, -24 * 3600]:
+        device, peer = await context.create(language), await context.create("cli")
+        device.clock_error, peer.clock_error = error, -error
+        await together([device.start(), peer.start()])
+        await together([device.add_contact(peer.contact), peer.add_contact(device.contact)])
+        await together([device.listen(), peer.listen()])
+        for data in [b"first", b"second"]:
+            await device.send(peer, data)
+            await peer.wait_for(event="message", data=data)
+        require(len(device.network.requests_to(SEND)) == 2, "the SDK forgot the relay's time")
+        await peer.send(device, b"reply")
+        await device.ack(await device.wait_for(event="message", data=b"reply"))
 
 
 async def revoked_api_key_is_renewed(context, language):
@@ -356,6 +374,7 @@ SINGLE_SDK_CHECKS = [
     challenge_of_another_relay_is_not_signed,
     retries_repeat_the_same_message,
     permanent_errors_are_not_retried,
+    device_with_a_wrong_clock_sends_and_receives,
     revoked_api_key_is_renewed,
     only_unacknowledged_messages_return_after_a_restart,
     dead_connection_is_replaced,

@@ -21,6 +21,7 @@ from network import Network
 SDK_DIR = Path(__file__).resolve().parent.parent
 BIN_DIR = Path(os.environ.get("HELIOGRAPH_BIN_DIR", SDK_DIR.parent.parent / "target/debug"))
 HELIOGRAPH = BIN_DIR.resolve() / "heliograph"
+AT_TIME = SDK_DIR.parent.parent / ".ci/at-time"
 # A leader election takes up to 4 s. The rest is for debug builds on a busy machine.
 TIMEOUT_SECONDS = 60
 # Larger than the Base64 of the largest message.
@@ -184,6 +185,8 @@ class Device:
         self.store = self.directory / "store"
         self.store.mkdir(parents=True)
         self.network = Network()
+        # The number of seconds by which the clock of the device's processes is ahead.
+        self.clock_error = 0
         self.contact = self.process = self._reader = None
         # The id and the recovery phrase of the device's user, once it uses groups.
         self.user = self.phrase = None
@@ -192,11 +195,16 @@ class Device:
         self.progress = []
         self.failure = None
 
+    def _with_clock(self, command):
+        if not self.clock_error:
+            return command
+        return [AT_TIME, str(int(time.time()) + self.clock_error), *command]
+
     async def _spawn(self, *command):
         self.received, self.failure = [], None
         with (self.directory / "stderr").open("a") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *command,
+                *self._with_clock(command),
                 stdin=PIPE,
                 stdout=PIPE,
                 stderr=log,
@@ -321,7 +329,7 @@ class CommandLine(Device):
         return [HELIOGRAPH, *arguments, *urls, *device, "--output", "json"]
 
     async def _run(self, *arguments, online=True, data=b""):
-        command = self._command(*arguments, online=online)
+        command = self._with_clock(self._command(*arguments, online=online))
         process = await asyncio.create_subprocess_exec(
             *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=self.cluster.env
         )

@@ -206,7 +206,7 @@ impl From<WireError> for Failure {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let (kind, code) = match &error {
-            // The library does not adjust its timestamps to a node whose clock is wrong.
+            // The library has adjusted its timestamp once, but the node's clock has jumped again.
             ClientError::Rejected(rejection) if rejection.code == "timestamp_skewed" => {
                 (FailureKind::Retryable, Some(rejection.code.clone()))
             }

@@ -1,6 +1,13 @@
 //! REST client for one gateway.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -109,6 +116,9 @@ pub struct Client {
     pub(crate) upgrade_http: HttpClient,
     gateway_name: Option<String>,
     pub(crate) clock: Arc<dyn Clock>,
+    /// The gateway's clock minus `clock`. The gateway is not trusted, so only `X-MOSA-Timestamp`
+    /// uses this offset.
+    clock_offset_secs: Arc<AtomicI64>,
 }
 
 impl Client {
@@ -140,6 +150,7 @@ impl Client {
             http,
             gateway_name: config.gateway_name.clone(),
             clock: Arc::clone(&config.clock),
+            clock_offset_secs: Arc::default(),
         })
     }
 
@@ -481,8 +492,7 @@ impl Client {
     ) -> Result<Request<Full<Bytes>>, ClientError> {
         let mut request = new_request(method)
             .uri(self.endpoint.join(path))
-            .header(header::ACCEPT, "application/json")
-            .header("x-mosa-timestamp", self.clock.wall_ms() / 1000);
+            .header(header::ACCEPT, "application/json");
         if let Some(key) = &self.key {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", key.expose()));
         }
@@ -500,10 +510,27 @@ impl Client {
         request: Request<Full<Bytes>>,
         time_limit: Duration,
     ) -> Result<Bytes, ClientError> {
-        timeout(time_limit, self.exchange(request)).await.unwrap_or(Err(ClientError::Timeout))
+        timeout(time_limit, self.attempt(request)).await.unwrap_or(Err(ClientError::Timeout))
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
+    /// Sends a request. If the device's clock is wrong, repeats it with the gateway's time.
+    async fn attempt(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
+        match self.exchange(request.clone()).await {
+            Err(ClientError::Rejected(ApiError {
+                status: 401, server_time: Some(time), ..
+            })) => {
+                let offset = time.checked_signed_diff(self.clock.wall_ms() / 1000);
+                self.clock_offset_secs.store(offset.unwrap_or(0), Ordering::Relaxed);
+                self.exchange(request).await
+            }
+            result => result,
+        }
+    }
+
+    async fn exchange(&self, mut request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
+        let offset = self.clock_offset_secs.load(Ordering::Relaxed);
+        let timestamp = (self.clock.wall_ms() / 1000).saturating_add_signed(offset);
+        request.headers_mut().insert("x-mosa-timestamp", timestamp.into());
         let response = self.http.request(request).await.map_err(request_error)?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;

@@ -62,7 +62,7 @@ export declare function parseUrls(urls: string | readonly string[]): string[];
  * forward another relay's challenge, and use the signature to register there as this device.
  */
 export declare function checkGatewayName(name: string, expected: string): void;
-/** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
+/** A new API key does not fix a 401 about the timestamp. */
 export declare const isApiKeyRejected: (error: unknown) => boolean;
 /** A status 4xx is about the request or the client, so it is no reason to leave the node. */
 export declare const isClientError: (error: unknown) => boolean;

@@ -33,6 +33,8 @@ export class Relay {
     #publicUrls;
     #options;
     #registration;
+    /** The relay's clock minus the device's. The relay is not trusted, so only its header uses this. */
+    #clockOffsetMs = 0;
     constructor(urls, identity, store, options) {
         this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
         this.#identity = identity;
@@ -162,10 +164,23 @@ export class Relay {
         await this.#store.saveApiKey(deviceId, { apiKey: api_key, relays: this.#publicUrls });
         this.apiKey = api_key;
     }
-    /** Makes one attempt. The timeout covers the response body. */
+    /** Makes one attempt. If the device's clock is wrong, repeats it with the relay's time. */
     async #fetch(url, request, apiKey) {
+        let { response, body } = await this.#exchange(url, request, apiKey);
+        const serverTime = response.status === 401 && parseProblem(body).server_time;
+        if (typeof serverTime === "number") {
+            this.#clockOffsetMs = serverTime * 1000 - Date.now();
+            ({ response, body } = await this.#exchange(url, request, apiKey));
+        }
+        if (!response.ok)
+            throw responseError(response, body);
+        this.nodes.recordSuccess(url);
+        return { status: response.status, body };
+    }
+    /** Sends one request. The timeout covers the response body. */
+    async #exchange(url, request, apiKey) {
         const headers = new Headers(request.headers);
-        headers.set("X-MOSA-Timestamp", String(Math.floor(Date.now() / 1000)));
+        headers.set("X-MOSA-Timestamp", String(Math.floor((Date.now() + this.#clockOffsetMs) / 1000)));
         if (apiKey)
             headers.set("Authorization", `Bearer ${apiKey}`);
         if (request.body)
@@ -183,17 +198,16 @@ export class Relay {
             this.nodes.onAbandon(url, "requests", abandon),
             this.nodes.watch(url),
         ];
-        let response, body;
         try {
             // A redirect could send the API key or a signature to a URL that the app did not list.
             const options = { ...init, headers, redirect: "manual", signal: controller.signal };
-            response = await fetch(url + request.path, options);
+            const response = await fetch(url + request.path, options);
             if (request.responseBytes) {
                 clearTimeout(timer);
                 const length = Number(response.headers.get("Content-Length")) || Infinity;
                 timer = setTimeout(timeOut, REQUEST_TIMEOUT_MS + Math.min(length, request.responseBytes));
             }
-            body = new Uint8Array(await response.arrayBuffer());
+            return { response, body: new Uint8Array(await response.arrayBuffer()) };
         }
         catch (cause) {
             throw this.scope.isClosed
@@ -205,10 +219,6 @@ export class Relay {
             for (const cleanup of cleanups)
                 cleanup();
         }
-        if (!response.ok)
-            throw responseError(response, body);
-        this.nodes.recordSuccess(url);
-        return { status: response.status, body };
     }
 }
 /** Validates the URLs of the nodes, and removes trailing slashes. */
@@ -236,7 +246,7 @@ export function checkGatewayName(name, expected) {
     throw new HeliographError("gateway_mismatch", `The relay identifies itself as ${JSON.stringify(name)}, not as ${expected}. Use the relay's ` +
         "public URL, or set the `gatewayName` option if you trust that name.");
 }
-/** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
+/** A new API key does not fix a 401 about the timestamp. */
 export const isApiKeyRejected = (error) => error instanceof HeliographError && error.status === 401 && !error.code.startsWith("timestamp_");
 /** A status 4xx is about the request or the client, so it is no reason to leave the node. */
 export const isClientError = (error) => error instanceof HeliographError && Math.floor((error.status ?? 0) / 100) === 4;
@@ -257,19 +267,22 @@ function parseJson(url, body) {
         throw unreachable(url, new Error("the response is not JSON"));
     }
 }
+function parseProblem(body) {
+    try {
+        return JSON.parse(fromUtf8(body)) ?? {};
+    }
+    catch {
+        // The response came from a proxy, which does not use the relay's error format.
+        return {};
+    }
+}
 function responseError({ status, headers }, body) {
     // A browser hides the status of a redirect, and reports 0.
     if (status < 400) {
         const message = "The server responded with a redirect. Pass the relay's final URL instead.";
         return new HeliographError("redirected", message, { status });
     }
-    let problem = {};
-    try {
-        problem = JSON.parse(fromUtf8(body)) ?? {};
-    }
-    catch {
-        // The response came from a proxy, which does not use the relay's error format.
-    }
+    const problem = parseProblem(body);
     const fallback = status >= 500 ? "unreachable" : "protocol_error";
     const code = problem.code ?? (status === 413 ? "body_too_large" : fallback);
     const fields = (problem.errors ?? []).map(({ field, detail }) => ` ${field}: ${detail}`);

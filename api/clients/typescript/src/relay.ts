@@ -64,6 +64,7 @@ interface Problem {
   code?: string;
   detail?: string;
   errors?: { field: string; detail: string }[];
+  server_time?: number;
 }
 
 export class Relay {
@@ -75,6 +76,8 @@ export class Relay {
   #publicUrls: string[];
   #options: RelayOptions & { admission?: object };
   #registration: Promise<void> | undefined;
+  /** The relay's clock minus the device's. The relay is not trusted, so only its header uses this. */
+  #clockOffsetMs = 0;
 
   constructor(
     urls: string[],
@@ -212,10 +215,23 @@ export class Relay {
     this.apiKey = api_key;
   }
 
-  /** Makes one attempt. The timeout covers the response body. */
+  /** Makes one attempt. If the device's clock is wrong, repeats it with the relay's time. */
   async #fetch(url: string, request: Request, apiKey?: string) {
+    let { response, body } = await this.#exchange(url, request, apiKey);
+    const serverTime = response.status === 401 && parseProblem(body).server_time;
+    if (typeof serverTime === "number") {
+      this.#clockOffsetMs = serverTime * 1000 - Date.now();
+      ({ response, body } = await this.#exchange(url, request, apiKey));
+    }
+    if (!response.ok) throw responseError(response, body);
+    this.nodes.recordSuccess(url);
+    return { status: response.status, body };
+  }
+
+  /** Sends one request. The timeout covers the response body. */
+  async #exchange(url: string, request: Request, apiKey?: string) {
     const headers = new Headers(request.headers);
-    headers.set("X-MOSA-Timestamp", String(Math.floor(Date.now() / 1000)));
+    headers.set("X-MOSA-Timestamp", String(Math.floor((Date.now() + this.#clockOffsetMs) / 1000)));
     if (apiKey) headers.set("Authorization", `Bearer ${apiKey}`);
     if (request.body) headers.set("Content-Type", "application/json");
     const { method = request.body ? "POST" : "GET" } = request;
@@ -231,17 +247,16 @@ export class Relay {
       this.nodes.onAbandon(url, "requests", abandon),
       this.nodes.watch(url),
     ];
-    let response, body;
     try {
       // A redirect could send the API key or a signature to a URL that the app did not list.
       const options = { ...init, headers, redirect: "manual", signal: controller.signal } as const;
-      response = await fetch(url + request.path, options);
+      const response = await fetch(url + request.path, options);
       if (request.responseBytes) {
         clearTimeout(timer);
         const length = Number(response.headers.get("Content-Length")) || Infinity;
         timer = setTimeout(timeOut, REQUEST_TIMEOUT_MS + Math.min(length, request.responseBytes));
       }
-      body = new Uint8Array(await response.arrayBuffer());
+      return { response, body: new Uint8Array(await response.arrayBuffer()) };
     } catch (cause) {
       throw this.scope.isClosed
         ? closedError()
@@ -250,9 +265,6 @@ export class Relay {
       clearTimeout(timer);
       for (const cleanup of cleanups) cleanup();
     }
-    if (!response.ok) throw responseError(response, body);
-    this.nodes.recordSuccess(url);
-    return { status: response.status, body };
   }
 }
 
@@ -286,7 +298,7 @@ export function checkGatewayName(name: string, expected: string): void {
   );
 }
 
-/** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
+/** A new API key does not fix a 401 about the timestamp. */
 export const isApiKeyRejected = (error: unknown): boolean =>
   error instanceof HeliographError && error.status === 401 && !error.code.startsWith("timestamp_");
 
@@ -313,18 +325,22 @@ function parseJson<T>(url: string, body: Bytes): T {
   }
 }
 
+function parseProblem(body: Bytes): Problem {
+  try {
+    return JSON.parse(fromUtf8(body)) ?? {};
+  } catch {
+    // The response came from a proxy, which does not use the relay's error format.
+    return {};
+  }
+}
+
 function responseError({ status, headers }: Response, body: Bytes): HeliographError {
   // A browser hides the status of a redirect, and reports 0.
   if (status < 400) {
     const message = "The server responded with a redirect. Pass the relay's final URL instead.";
     return new HeliographError("redirected", message, { status });
   }
-  let problem: Problem = {};
-  try {
-    problem = JSON.parse(fromUtf8(body)) ?? {};
-  } catch {
-    // The response came from a proxy, which does not use the relay's error format.
-  }
+  const problem = parseProblem(body);
   const fallback = status >= 500 ? "unreachable" : "protocol_error";
   const code = problem.code ?? (status === 413 ? "body_too_large" : fallback);
   const fields = (problem.errors ?? []).map(({ field, detail }) => ` ${field}: ${detail}`);

@@ -44,6 +44,9 @@ final class Node {
   HttpClient? _pool;
   var _unfinishedProbes = 0;
 
+  /// The node's clock minus the device's. The relay is not trusted, so only its header uses this.
+  var _clockOffsetSeconds = 0;
+
   /// Creates an HTTP client that trusts the app's certificate authorities.
   HttpClient newHttpClient() => HttpClient(context: _securityContext);
 
@@ -81,6 +84,7 @@ final class Node {
     }
   }
 
+  /// Makes one attempt. If the device's clock is wrong, repeats it with the node's time.
   Future<Response> _send(
     HttpClient http,
     String path,
@@ -88,10 +92,28 @@ final class Node {
     Map<String, String>? headers, [
     String? method,
   ]) async {
+    var (response, body) = await _exchange(http, path, json, headers, method);
+    if (response.statusCode == HttpStatus.unauthorized) {
+      if (_parseProblem(body) case {'server_time': final int serverTime}) {
+        _clockOffsetSeconds = serverTime - _unixSeconds();
+        (response, body) = await _exchange(http, path, json, headers, method);
+      }
+    }
+    if (response.statusCode >= 300) throw _rejection(response, _parseProblem(body));
+    return (status: response.statusCode, body: body);
+  }
+
+  Future<(HttpClientResponse, Uint8List)> _exchange(
+    HttpClient http,
+    String path,
+    Object? json,
+    Map<String, String>? headers,
+    String? method,
+  ) async {
     final request = await http.openUrl(method ?? (json == null ? 'GET' : 'POST'), resolve(path));
     // A redirect could send the API key to another host.
     request.followRedirects = false;
-    request.headers.set('x-mosa-timestamp', DateTime.now().millisecondsSinceEpoch ~/ 1000);
+    request.headers.set('x-mosa-timestamp', _unixSeconds() + _clockOffsetSeconds);
     headers?.forEach(request.headers.set);
     if (json != null) {
       final body = JsonUtf8Encoder().convert(json);
@@ -106,8 +128,7 @@ final class Node {
       body.add(part);
       if (body.length > _maxResponseBytes) throw const FormatException('response too large');
     }
-    if (response.statusCode >= 300) throw _rejection(response, body.takeBytes());
-    return (status: response.statusCode, body: body.takeBytes());
+    return (response, body.takeBytes());
   }
 
   /// Describes a connection error, a timeout or an invalid response of this node.
@@ -286,13 +307,18 @@ Duration? retryAfter(HttpClientResponse response) {
   return seconds == null ? null : Duration(seconds: seconds.clamp(0, day));
 }
 
-Exception _rejection(HttpClientResponse response, Uint8List body) {
-  Object? problem;
+int _unixSeconds() => DateTime.now().millisecondsSinceEpoch ~/ 1000;
+
+Object? _parseProblem(Uint8List body) {
   try {
-    problem = jsonDecode(utf8.decode(body));
+    return jsonDecode(utf8.decode(body));
   } on FormatException {
     // The response comes from a proxy or from another kind of server.
+    return null;
   }
+}
+
+Exception _rejection(HttpClientResponse response, Object? problem) {
   final status = response.statusCode;
   final fallback = switch (status) {
     < 400 => 'redirected',

@@ -78,6 +78,8 @@ class Relay:
         self._invite = invite
         self._device_record = device_record
         self._recovery_code = recovery_code
+        # The relay's clock minus the device's. It is untrusted, so only the header uses it.
+        self._clock_offset = 0.0
         self._registration = asyncio.Lock()
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
         self.session = aiohttp.ClientSession(
@@ -261,13 +263,31 @@ class Relay:
         extra_headers: Mapping[str, str] | None = None,
         range_bytes: int | None = None,
     ) -> bytes:
-        if self.session.closed:
-            raise HeliographError("the client is closed", code="closed")
-        headers = {"X-MOSA-Timestamp": str(int(time.time())), **(extra_headers or {})}
+        """Makes one attempt. If the device's clock is wrong, repeats it with the relay's time."""
+        headers = dict(extra_headers or {})
         if api_key is not None:
             headers["Authorization"] = f"Bearer {api_key}"
         if data is not None:
             headers["Content-Type"] = "application/json"
+        response, body = await self._exchange(method, url, data, headers)
+        if response.status == 401 and (server_time := _server_time(body)) is not None:
+            self._clock_offset = server_time - time.time()
+            response, body = await self._exchange(method, url, data, headers)
+        if response.status >= 300:
+            raise relay_error(response.status, response.headers, body)
+        if range_bytes is not None:
+            # The relay ignores the range of an empty file.
+            is_file_end = not body or (response.status == 206 and len(body) < range_bytes)
+            if len(body) != range_bytes and not is_file_end:
+                raise aiohttp.ClientPayloadError("the response is not the requested range")
+        return b"{}" if response.status == 204 and range_bytes is None else body
+
+    async def _exchange(
+        self, method: str, url: str, data: bytes | None, headers: Mapping[str, str]
+    ) -> tuple[aiohttp.ClientResponse, bytes]:
+        if self.session.closed:
+            raise HeliographError("the client is closed", code="closed")
+        headers = {"X-MOSA-Timestamp": str(int(time.time() + self._clock_offset)), **headers}
         # aiohttp warns about large bodies unless it can read them in parts.
         payload = None if data is None else io.BytesIO(data)
         async with self.session.request(method, url, data=payload, headers=headers) as response:
@@ -276,14 +296,7 @@ class Relay:
                 body += part
                 if len(body) > _MAX_RESPONSE_BYTES:
                     raise aiohttp.ClientPayloadError("the response is too large")
-            if response.status >= 300:
-                raise relay_error(response.status, response.headers, bytes(body))
-            if range_bytes is not None:
-                # The relay ignores the range of an empty file.
-                is_file_end = not body or (response.status == 206 and len(body) < range_bytes)
-                if len(body) != range_bytes and not is_file_end:
-                    raise aiohttp.ClientPayloadError("the response is not the requested range")
-            return b"{}" if response.status == 204 and range_bytes is None else bytes(body)
+            return response, bytes(body)
 
 
 def parse_urls(urls: str | Sequence[str]) -> list[str]:
@@ -379,6 +392,16 @@ def _parse_json(body: bytes) -> dict[str, Any]:
             return parsed
     # A captive portal or a misconfigured proxy can respond with any page, so try another node.
     raise aiohttp.ClientPayloadError("the response is not a JSON object")
+
+
+def _server_time(body: bytes) -> int | None:
+    """Returns the Unix time that the relay reports when it rejects a request's timestamp."""
+    with contextlib.suppress(aiohttp.ClientPayloadError):
+        match _parse_json(body):
+            # A larger number may not fit into a float.
+            case {"server_time": int(seconds)} if 0 <= seconds < 2**53:
+                return seconds
+    return None
 
 
 def recipient_fields(to: Contact) -> dict[str, str]:
