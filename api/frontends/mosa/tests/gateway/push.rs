@@ -1,6 +1,6 @@
 //! Tests for Web Push notifications, which wake offline devices.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use heliograph_cluster_api::{Messaging as _, WakeReason, WakeUp, model::DeviceId};
 use heliograph_server::Subnet;
@@ -34,6 +34,12 @@ impl FakePushService {
 
     fn endpoint(&self) -> String {
         format!("http://{}/wake/me", self.0.local_addr().unwrap())
+    }
+
+    /// Subscribes the device `bob` to this service.
+    async fn subscribe(&self, server: &TestServer) {
+        let body = json!({"endpoint": self.endpoint(), "keys": {"p256dh": KEY, "auth": SECRET}});
+        assert_eq!(put_subscription(server, &body).await.status, 200);
     }
 
     /// Responds to the next request with `status_line` and returns the request's head and body.
@@ -129,6 +135,41 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     assert!(server.relay.is_push_enabled("bob"));
     assert_eq!(send_as(&server, "bob", request("DELETE", "/api/v1/push")).await.status, 200);
     assert!(!server.relay.is_push_enabled("bob"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn push_arrives_although_its_service_hangs_and_then_fails() {
+    let (service, server) = FakePushService::start().await;
+    service.subscribe(&server).await;
+    send(&server, "m1").await;
+    let (mut hanging, ..) = service.accept().await;
+    // The sender of a message never waits for the push service.
+    let body = json!({"recipient_id": "carol", "message_id": "m2", "content": "aGVsbG8="});
+    assert_eq!(send_as(&server, "alice", post("/api/v1/messages/send", &body)).await.status, 202);
+    let closed = tokio::time::timeout(Duration::from_secs(60), hanging.read_u8()).await;
+    assert!(closed.expect("the server should give up on the request").is_err());
+    service.serve_one("503 Service Unavailable").await;
+    // The service then closes the connection without a response, to a later notification.
+    send(&server, "m3").await;
+    drop(service.accept().await);
+    let (head, _) = service.serve_one("201 Created").await;
+    assert!(head.contains("topic: waiting"), "{head}");
+    assert!(server.relay.is_push_enabled("bob"), "failures should not end the subscription");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn slow_push_service_gets_a_notification_once() {
+    let (service, server) = FakePushService::start().await;
+    service.subscribe(&server).await;
+    send(&server, "m1").await;
+    let (stream, ..) = service.accept().await;
+    // A retry would start within 2.5 s.
+    let retry = || tokio::time::timeout(Duration::from_secs(3), service.0.accept());
+    assert!(retry().await.is_err(), "the server should wait for the response");
+    respond(stream, "201 Created").await;
+    assert!(retry().await.is_err(), "the server should accept the late response");
 }
 
 #[tokio::test]
