@@ -69,10 +69,11 @@ export async function initNotifications(relay, store, onChange) {
 export async function notifyIfHidden(title, body, options) {
   if (!document.hidden || $("#toggle-notifications").ariaPressed !== "true") return;
   const registration = await navigator.serviceWorker.ready;
+  const notification = { body, icon: ICON, tag: "waiting", renotify: true, ...options };
+  // See `canRenotify` in worker.js.
+  if (!("renotify" in Notification.prototype)) await closeNotifications(notification.tag);
   // The user may have withdrawn the permission.
-  await registration
-    .showNotification(title, { body, icon: ICON, tag: "waiting", renotify: true, ...options })
-    .catch(() => {});
+  await registration.showNotification(title, notification).catch(() => {});
 }
 
 // Closes the notification with this tag, or all notifications.

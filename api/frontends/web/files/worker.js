@@ -8,7 +8,11 @@ const ASSETS = /page\/[0-9a-f]{16}(?=\/)/;
 const TIMEOUT_MS = 3000;
 // The payload of the push message for a call.
 const CALL_PAYLOAD = "2";
-// A notification sounds only once, so the worker repeats it for as long as a caller waits.
+// Without `renotify`, a notification that replaces an earlier one makes no sound. WebKit lacks it,
+// and on iOS it does not replace by tag either (WebKit bug 258922).
+const canRenotify = () => "renotify" in (self.Notification?.prototype ?? {});
+// A notification sounds only once, so the worker repeats it for as long as a caller waits. WebKit
+// cannot close a notification in its first 30 s, so each repetition would remain on the screen.
 const [RINGS, RING_INTERVAL_MS] = [9, 5000];
 // A caller who gives up sends a message. It arrives within this time after the first ring.
 const CALL_MS = 60_000;
@@ -44,7 +48,9 @@ async function fetchPage(url) {
   const find = (cacheName) => caches.match(pathname, { cacheName });
   const cached = (await Promise.all((await caches.keys()).map(find))).findLast(Boolean);
   try {
-    const response = await fetch(url, { signal: cached && AbortSignal.timeout(TIMEOUT_MS) });
+    const fetched = await fetch(url, { signal: cached && AbortSignal.timeout(TIMEOUT_MS) });
+    // The timeout aborts the body of `fetched` even after its arrival, so the browser gets a copy.
+    const response = new Response(await fetched.arrayBuffer(), fetched);
     const version = await versionOf(response);
     if (version && (await find(version)))
       await (await caches.open(version)).put(pathname, response.clone()).catch(() => {});
@@ -66,11 +72,15 @@ async function focusOrOpenWindow() {
   return open ? open.focus() : clients.openWindow(url);
 }
 
-// Without `renotify`, a notification that replaces an earlier one would make no sound.
-const notify = (body, options) =>
-  registration.showNotification(page.name, { body, icon: `${page.assets}/icon-192.png`, renotify: true, ...options });
+// Shows a notification in place of the earlier ones with its tag.
+async function notify(body, options) {
+  if (!canRenotify()) for (const earlier of await registration.getNotifications({ tag: options.tag })) earlier.close();
+  const icon = `${page.assets}/icon-192.png`;
+  await registration.showNotification(page.name, { body, icon, renotify: true, ...options });
+}
 
-const currentCall = async () => (await registration.getNotifications({ tag: "call" }))[0]?.data;
+// The notifications are in the order of their creation.
+const currentCall = async () => (await registration.getNotifications({ tag: "call" })).at(-1)?.data;
 
 // The call may have been missed, or answered on another device.
 const endCall = (startedAt) => notify(page.texts.notification_call_ended, { tag: "call", data: { startedAt } });
@@ -78,13 +88,9 @@ const endCall = (startedAt) => notify(page.texts.notification_call_ended, { tag:
 // Rings until the user opens or dismisses the notification, or the call ends.
 async function ring() {
   const data = { startedAt: Date.now(), isRinging: true };
+  const options = { tag: "call", data, requireInteraction: true, vibrate: [800, 400, 800] };
   for (let count = 0; count < RINGS; count++) {
-    await notify(page.texts.notification_call, {
-      tag: "call",
-      data,
-      requireInteraction: true,
-      vibrate: [800, 400, 800],
-    });
+    if (canRenotify() || count === 0) await notify(page.texts.notification_call, options);
     await new Promise((resolve) => setTimeout(resolve, RING_INTERVAL_MS));
     const current = await currentCall();
     if (!current?.isRinging || current.startedAt !== data.startedAt) return;
