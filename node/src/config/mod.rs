@@ -146,13 +146,18 @@ pub(crate) struct Config {
     /// formed or a node joins.
     #[serde(skip)]
     pub(crate) explicit_keys: BTreeSet<&'static str>,
-    /// Whether `heliograph dev` started this node. No key sets this field, because the demo lets a
-    /// web page kill the node.
+    /// The URLs of all nodes, if `heliograph dev` started this node. No key sets this field,
+    /// because the demo lets a web page kill the node.
     #[serde(skip)]
-    pub(crate) is_dev_node: bool,
+    pub(crate) dev_nodes: Vec<String>,
 }
 
 impl Config {
+    /// Returns `true` if `heliograph dev` started this node.
+    pub(crate) fn is_dev_node(&self) -> bool {
+        !self.dev_nodes.is_empty()
+    }
+
     /// Returns the value of `cluster.id`.
     pub(crate) fn cluster_id(&self) -> [u8; 16] {
         let id = cluster_id::parse(&self.cluster.id);

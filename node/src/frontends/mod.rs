@@ -25,7 +25,7 @@ pub(crate) use heliograph_mosa::TurnSecret;
 use heliograph_mosa::{self as mosa, MosaFrontend};
 use heliograph_server::{Frontend, HealthFrontend, Security};
 use heliograph_transport::{NodeId, identity::node_dns_name};
-use heliograph_web::{MlsModule, WebConfig, WebFrontend};
+use heliograph_web::{DemoConfig, MlsModule, WebConfig, WebFrontend};
 use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
@@ -225,7 +225,10 @@ fn build_web_app(config: &Config) -> anyhow::Result<WebFrontend> {
     let web = WebConfig {
         messenger: config.web.messenger,
         mls: MlsModule::find(),
-        kill_node: config.is_dev_node.then_some(demo_kill::kill_for_demo),
+        demo: config.is_dev_node().then(|| DemoConfig {
+            nodes: config.dev_nodes.clone(),
+            kill_node: demo_kill::kill_for_demo,
+        }),
         mesh: listens("mesh.listen"),
         mosaic: listens("mosaic.listen"),
     };

@@ -40,7 +40,8 @@ pub(crate) struct ServeArgs {
     /// when it exits
     #[arg(long, hide = true)]
     pub(crate) until_stdin_ends: bool,
-    /// Serve the demo, whose page can kill this node; only for `heliograph dev`
-    #[arg(long, hide = true, requires = "until_stdin_ends")]
-    pub(crate) dev_node: bool,
+    /// Serve the demo of the nodes with these URLs, whose page can kill this node; only for
+    /// `heliograph dev`
+    #[arg(long, hide = true, requires = "until_stdin_ends", num_args = 1.., value_name = "URL")]
+    pub(crate) dev_nodes: Vec<String>,
 }

@@ -68,7 +68,7 @@ pub(crate) fn data_dir_owner(config: &Config) -> Owner {
 pub(super) fn serving_intent(config: &Config) -> Intent {
     let kind = if ServerDir::of(config).is_some() {
         NodeKind::SingleServer
-    } else if config.is_dev_node || !config.cluster.seeds.is_empty() {
+    } else if config.is_dev_node() || !config.cluster.seeds.is_empty() {
         NodeKind::OnCommand
     } else {
         NodeKind::Listed

@@ -107,7 +107,7 @@ pub(crate) fn run(
     config_file: &Path,
     observer: startup_events::Observer<'_>,
 ) -> Result<(), ExitError> {
-    let config = Config { is_dev_node: args.dev_node, ..load_config(config_file)? };
+    let config = Config { dev_nodes: args.dev_nodes.clone(), ..load_config(config_file)? };
     if args.check {
         return check(&config);
     }

@@ -114,7 +114,7 @@ impl RestartCheck {
             Some(path) => read_config(path).or_exit(ExitReason::Configuration)?,
             None => self.running.clone(),
         };
-        let config = Config { is_dev_node: self.running.is_dev_node, ..config };
+        let config = Config { dev_nodes: self.running.dev_nodes.clone(), ..config };
         let loaded = fingerprint(&config, self.config_file.clone());
         validate_files(&config)?;
         self.loaded = loaded;

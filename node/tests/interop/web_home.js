@@ -162,6 +162,22 @@ async function testDemo(page) {
   await page.getByText("Node 1 is running").waitFor();
 }
 
+// The relay lists only the nodes that are running, so a page must not number the nodes by that list.
+async function testReloadWhileNodeIsDown(page) {
+  await page.getByRole("button", { name: "Kill node 2" }).click();
+  const listed = async () => (await (await fetch(`${address}/api/v1/gateway/status`)).json()).capabilities.nodes;
+  for (let attempt = 0; attempt < 100 && (await listed()).length === 3; attempt++) await page.waitForTimeout(100);
+  await page.reload();
+  await page.getByText("Node 1 is running").waitFor();
+  assert.equal(await page.locator("#nodes li").count(), 3);
+  await page.getByText("Node 3 is running").waitFor();
+  await page.getByText("Node 2 is running").waitFor();
+  await page.route("**/demo/kill", (route) => route.abort());
+  const kill = page.waitForRequest("**/demo/kill");
+  await page.getByRole("button", { name: "Kill node 2" }).click();
+  assert.equal(new URL((await kill).url()).port - new URL(address).port, 1);
+}
+
 run(async () => {
   const browser = await launch([`--host-resolver-rules=MAP ${HOST} ${new URL(address).hostname}`]);
   await testInsecureOrigin(browser);
@@ -171,6 +187,7 @@ run(async () => {
   await page.route("**/mls/**", (route) => route.abort());
   await testLayout(page);
   await testDemo(page);
+  await testReloadWhileNodeIsDown(page);
   assert.deepEqual(errors, []);
   await browser.close();
 });

@@ -2,12 +2,13 @@
 // switch each device offline and kill each node. The devices use the simple envelope, so the demo
 // needs no MLS module.
 
+import { bindAction } from "./actions.js";
 import { discoverRelay, Session } from "./app/session.js";
 import { renderStatusLabel } from "./chat-view.js";
 import { $, createElement } from "./dom.js";
 import { errorMessage, failure } from "./errors.js";
 import { translate } from "./i18n.js";
-import { fetchStatus, nodeUrls } from "./nodes.js";
+import { fetchStatus } from "./nodes.js";
 
 // Interval between the checks of each node. It is short because the visitor waits for the result.
 const POLL_INTERVAL_MS = 1000;
@@ -36,7 +37,8 @@ function renderNode(url, number) {
     setTimeout(poll, POLL_INTERVAL_MS);
   };
   // The node dies before it can respond.
-  button.onclick = () => fetch(`${url}/page/demo/kill`, { method: "POST" }).catch(() => {});
+  bindAction(button, () => fetch(`${url}/page/demo/kill`, { method: "POST" }).catch(() => {}));
+  button.disabled = true;
   poll();
   return item;
 }
@@ -57,7 +59,7 @@ class Phone {
     // A reload keeps the device, and another tab gets its own.
     const deviceId = (sessionStorage[`demo-${name}`] ??= `demo-${crypto.randomUUID()}`);
     const onConnectionChange = (node) => {
-      this.#showNode(nodes.findIndex((url) => node && new URL(url).port === new URL(node).port) + 1);
+      this.#showNode(nodes.indexOf(node) + 1);
     };
     this.#connect = () => Session.connect(deviceId, { deviceId, relay }, { firstUrl, onConnectionChange });
     $("h3", view).textContent = view.ariaLabel = name;
@@ -148,16 +150,16 @@ class Phone {
 
 async function startPhones(nodes) {
   if (!window.isSecureContext) throw failure("insecure_page");
-  const relay = await discoverRelay();
+  const relay = { ...(await discoverRelay()), urls: nodes };
   const phones = ["Alice", "Bob"].map((name, index) => new Phone(name, nodes[index % nodes.length], nodes, relay));
   await Promise.all(phones.map((phone) => phone.connect()));
   const links = phones.map(({ session }) => session.client.contact);
   await Promise.all(phones.map((phone, index) => phone.start(links[1 - index])));
 }
 
-export function startDemo(capabilities) {
-  // Each node lists itself first, but the ports of a development cluster follow the nodes' numbers.
-  const nodes = nodeUrls(capabilities).sort((a, b) => new URL(a).port - new URL(b).port);
+export function startDemo() {
+  // The relay's status lists only the nodes that are running, so the page has its own list.
+  const nodes = $("#demo").dataset.nodes.split(" ");
   $("#nodes").append(...nodes.map((url, index) => renderNode(url, index + 1)));
   startPhones(nodes).catch(showError);
 }

@@ -65,5 +65,5 @@ let capabilities;
 while (!(capabilities = await refreshHealth())) await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
 setInterval(refreshHealth, POLL_INTERVAL_MS);
 showRegistration(capabilities);
-if ($("#demo")) (await import("./demo.js")).startDemo(capabilities);
+if ($("#demo")) (await import("./demo.js")).startDemo();
 registerServiceWorker();

@@ -13,6 +13,15 @@ use http::{HeaderMap, StatusCode, Uri, header};
 /// Time between the request and the kill, in which the response reaches the page.
 const KILL_DELAY: Duration = Duration::from_millis(100);
 
+/// The development cluster that the demo shows.
+#[derive(Clone, Debug)]
+pub struct DemoConfig {
+    /// The URLs of all nodes in the order of their ids, whether or not the nodes are running.
+    pub nodes: Vec<String>,
+    /// The function that kills this node.
+    pub kill_node: fn(),
+}
+
 /// The demo on a node of `heliograph dev`.
 pub(crate) struct Demo {
     pub(crate) context: FrontendContext,

@@ -51,6 +51,7 @@ use serde::Deserialize;
 
 use self::{demo::Demo, file::StaticFile, localization::LocalizedPage};
 pub use self::{
+    demo::DemoConfig,
     mls::MlsModule,
     operator::{OperatorInfo, OperatorInfoError},
 };
@@ -132,9 +133,9 @@ pub struct WebConfig {
     pub messenger: bool,
     /// The module that the messenger needs. Without it, the messenger's page explains how to add it.
     pub mls: Option<MlsModule>,
-    /// The function that kills this node. It enables the demo, so only nodes of `heliograph dev` may
-    /// set it. The demo also needs the messenger and open registration.
-    pub kill_node: Option<fn()>,
+    /// Enables the demo, so only nodes of `heliograph dev` may set it. The demo also needs the
+    /// messenger and open registration.
+    pub demo: Option<DemoConfig>,
     /// Whether the Meshtastic frontend is enabled. The web app then includes the radio page.
     pub mesh: bool,
     /// Whether the Mosaic frontend is enabled. That frontend serves its own pages.
@@ -143,9 +144,9 @@ pub struct WebConfig {
 
 impl WebConfig {
     /// Returns the features that the pages have while the demo is not available.
-    fn features(&self) -> Features {
+    fn features(&self) -> Features<'static> {
         let Self { messenger, mesh, mosaic, .. } = *self;
-        Features { messenger, demo: false, mls: messenger && self.mls.is_some(), mesh, mosaic }
+        Features { messenger, demo_nodes: &[], mls: messenger && self.mls.is_some(), mesh, mosaic }
     }
 
     /// Returns the assets of the enabled pages.
@@ -170,18 +171,24 @@ impl WebConfig {
 
 /// The parts of the web app that are available. Templates read them as `page.features`.
 #[derive(Clone, Copy, Debug)]
-struct Features {
+struct Features<'a> {
     messenger: bool,
-    demo: bool,
+    /// The URLs of the demo's nodes. Empty if there is no demo.
+    demo_nodes: &'a [String],
     mls: bool,
     mesh: bool,
     mosaic: bool,
 }
 
+impl Features<'_> {
+    fn has_demo(&self) -> bool {
+        !self.demo_nodes.is_empty()
+    }
+}
+
 /// The pages in all languages for one set of features.
 #[derive(Debug)]
 struct Site {
-    features: Features,
     pages: Vec<LocalizedPage>,
     messenger_csp: HeaderValue,
     radio_csp: HeaderValue,
@@ -190,7 +197,7 @@ struct Site {
 impl Site {
     fn new(
         operator: &OperatorInfo,
-        features: Features,
+        features: Features<'_>,
         assets: &Assets,
     ) -> Result<Self, OperatorInfoError> {
         let messenger = CONTENT_SECURITY_POLICY
@@ -201,7 +208,7 @@ impl Site {
         let [messenger_csp, radio_csp] = [messenger, radio]
             .map(|csp| HeaderValue::try_from(csp).expect("the tile server's host name is ASCII"));
         let pages = LocalizedPage::render_all(operator, features, assets)?;
-        Ok(Self { features, pages, messenger_csp, radio_csp })
+        Ok(Self { pages, messenger_csp, radio_csp })
     }
 
     fn localized_page(&self, request: &Parts) -> &LocalizedPage {
@@ -217,6 +224,7 @@ impl Site {
 /// The frontend that serves the web app.
 #[derive(Debug)]
 pub struct WebFrontend {
+    features: Features<'static>,
     assets: Assets,
     site: Site,
     /// The pages with the demo, and the function that kills this node.
@@ -230,10 +238,10 @@ impl WebFrontend {
     /// Returns an [`OperatorInfoError`] if the operator's contact or map tile URL is invalid.
     pub fn new(operator: &OperatorInfo, config: &WebConfig) -> Result<Self, OperatorInfoError> {
         let (features, assets) = (config.features(), config.assets());
-        let site = |demo| Site::new(operator, Features { demo, ..features }, &assets);
-        let kill_node = config.kill_node.filter(|_| features.messenger);
-        let demo = kill_node.map(|kill_node| Ok((site(true)?, kill_node))).transpose()?;
-        Ok(Self { site: site(false)?, demo, assets })
+        let site = |demo_nodes| Site::new(operator, Features { demo_nodes, ..features }, &assets);
+        let demo = config.demo.as_ref().filter(|_| features.messenger);
+        let demo = demo.map(|demo| Ok((site(&demo.nodes)?, demo.kill_node))).transpose()?;
+        Ok(Self { features, site: site(&[])?, demo, assets })
     }
 }
 
@@ -244,11 +252,11 @@ impl Frontend for WebFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         api_reference::register(builder);
-        let Self { assets, site, demo } = *self;
+        let Self { features, assets, site, demo } = *self;
         let demo = demo.map(|(site, kill_node)| {
             (site, Arc::new(Demo { context: context.clone(), kill_node }))
         });
-        let app = Arc::new(WebApp { assets, site, demo });
+        let app = Arc::new(WebApp { features, assets, site, demo });
         let mut routes = builder.routes(Port::Client);
         routes
             .page("/", "page", &app, index)
@@ -259,10 +267,10 @@ impl Frontend for WebFrontend {
             .page("/page/manifest.json", "page_manifest", &app, manifest)
             .page("/page/code.svg", "page_code", &app, qr_code)
             .page("/page/{*file}", "page_file", &app, asset);
-        if app.site.features.messenger {
+        if app.features.messenger {
             routes.page("/app", "page_app", &app, messenger);
         }
-        if app.site.features.mesh {
+        if app.features.mesh {
             routes.page("/messages", "page_messages", &app, messages);
         }
         if let Some((_, demo)) = &app.demo {
@@ -273,6 +281,7 @@ impl Frontend for WebFrontend {
 
 /// The state of the route handlers.
 struct WebApp {
+    features: Features<'static>,
     assets: Assets,
     site: Site,
     demo: Option<(Site, Arc<Demo>)>,
@@ -317,7 +326,7 @@ async fn redirect_invitation(
     Path(token): Path<String>,
 ) -> HttpResponse {
     let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
-    let page = if app.site.features.messenger { "app" } else { "" };
+    let page = if app.features.messenger { "app" } else { "" };
     let location = [(header::LOCATION, format!("../{page}#invited={token}"))];
     let empty = page_response("text/plain; charset=utf-8", CONTENT_SECURITY_POLICY, Bytes::new());
     (StatusCode::SEE_OTHER, location, empty).into_response()

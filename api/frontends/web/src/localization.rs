@@ -33,7 +33,7 @@ struct PageValues<'a> {
     translations_json: String,
     operator: &'a OperatorInfo,
     operator_html: String,
-    features: Features,
+    features: Features<'a>,
 }
 
 impl PageValues<'_> {
@@ -78,7 +78,7 @@ impl LocalizedPage {
     /// Renders the web app in every supported language.
     pub(crate) fn render_all(
         operator: &OperatorInfo,
-        features: Features,
+        features: Features<'_>,
         assets: &Assets,
     ) -> Result<Vec<Self>, OperatorInfoError> {
         let texts = TRANSLATIONS.into_iter();
@@ -91,7 +91,7 @@ impl LocalizedPage {
         language: &'static str,
         file: &str,
         operator: &OperatorInfo,
-        features: Features,
+        features: Features<'_>,
         assets: &Assets,
     ) -> Result<Self, OperatorInfoError> {
         let texts = parse_translations(file);
@@ -178,7 +178,7 @@ mod tests {
 
     fn full_config() -> WebConfig {
         let mls = Some(MlsModule { script: "script".into(), wasm: "wasm".into() });
-        WebConfig { messenger: true, mls, kill_node: None, mesh: true, mosaic: true }
+        WebConfig { messenger: true, mls, demo: None, mesh: true, mosaic: true }
     }
 
     fn render(operator: &OperatorInfo, config: &WebConfig) -> Vec<LocalizedPage> {

@@ -50,14 +50,20 @@ pub(super) struct NodeProcess {
 
 impl NodeProcess {
     /// Starts `program serve` for `node`, with its output redirected to the node's log file.
-    pub(super) fn spawn(program: &Path, node: &NodeLayout) -> io::Result<Self> {
+    /// `all_nodes` includes `node`.
+    pub(super) fn spawn(
+        program: &Path,
+        node: &NodeLayout,
+        all_nodes: &[NodeLayout],
+    ) -> io::Result<Self> {
         let log = node.open_log()?;
         let mut command = Command::new(program);
         command
             .arg("serve")
             .arg("--config")
             .arg(node.config_path())
-            .args(["--until-stdin-ends", "--dev-node"])
+            .args(["--until-stdin-ends", "--dev-nodes"])
+            .args(all_nodes.iter().map(NodeLayout::http_url))
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)

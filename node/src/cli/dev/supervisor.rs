@@ -127,7 +127,7 @@ impl Supervisor<'_> {
         let missing = layout.nodes.iter().filter(|node| !self.pids.contains_key(&node.id));
         let missing: Vec<&NodeLayout> = missing.filter(|node| is_selected(node.id)).collect();
         for node in &missing {
-            let process = NodeProcess::spawn(&self.program, node)
+            let process = NodeProcess::spawn(&self.program, node, &layout.nodes)
                 .with_context(|| format!("cannot start node {}", node.id))?;
             self.pids.insert(node.id, process.pid);
             self.demo_restarts.remove(&node.id);
