@@ -40,6 +40,7 @@ const MESSAGES_BY_CODE = [
   // The browser.
   [translate("error_device_full"), ["QuotaExceededError"]],
   [translate("browser_unsupported"), ["unsupported", "NotSupportedError"]],
+  [translate("error_private_window"), ["private_window"]],
   [translate("messaging_requires_https"), ["insecure_page"]],
   [translate("error_notifications_denied"), ["NotAllowedError"]],
   [translate("error_microphone"), ["no_microphone"]],

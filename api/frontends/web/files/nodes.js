@@ -1,5 +1,7 @@
 // The addresses and the status of the relay's nodes.
 
+import { failure } from "./errors.js";
+
 // Time after which a node counts as unreachable.
 const TIMEOUT_MS = 5000;
 
@@ -13,10 +15,10 @@ export const nodeUrls = ({ nodes }) => (nodes ?? []).map((url) => url.replace(/^
 export async function fetchJson(url, headers) {
   try {
     const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!response.ok) throw new Error(response.statusText);
+    if (!response.ok) throw new Error(`status ${response.status}`);
     return await response.json();
   } catch (cause) {
-    throw Object.assign(new Error(cause.message, { cause }), { code: "unreachable" });
+    throw failure("unreachable", cause);
   }
 }
 
@@ -25,7 +27,7 @@ export const fetchStatus = (url) => fetchJson(`${url}/api/v1/gateway/status`);
 // Returns the status of the first node that responds, with that node's `url`. The tab remembers the
 // other nodes, because a cached page can be reloaded while the node that served it is down.
 export async function fetchRelayStatus() {
-  let failure;
+  let lastError;
   for (const url of new Set([baseUrl, ...JSON.parse(sessionStorage.nodes ?? "[]")])) {
     try {
       const status = await fetchStatus(url);
@@ -33,8 +35,8 @@ export async function fetchRelayStatus() {
       if (others.length) sessionStorage.nodes = JSON.stringify(others);
       return { ...status, url };
     } catch (error) {
-      failure = error;
+      lastError = error;
     }
   }
-  throw failure;
+  throw lastError;
 }

@@ -21,6 +21,8 @@ import { chatHash, labelWithId, withLabels } from "./views/labels.js";
 import { welcome, withGroupName } from "./views/welcome.js";
 
 const NAME = "messenger";
+// Users notice that the times of messages are wrong if the clock's error is larger than this.
+const MAX_CLOCK_ERROR_MS = 5 * 60_000;
 
 // Returns the question that a link raises, and the action that follows it. Without a question, the
 // user has the chat already.
@@ -94,6 +96,9 @@ async function start() {
   initChat(messenger, initCalls(messenger));
   initNewGroupDialog(messenger);
   initAccountDialog(messenger, () => messenger.signOut().then(() => database.deleteDatabase()));
+  messenger.addEventListener("relay", () => {
+    $("#clock-warning").hidden = Math.abs(messenger.account.relay.clockOffsetMs) <= MAX_CLOCK_ERROR_MS;
+  });
   messenger.start();
   addEventListener("hashchange", () => followLink());
   await followLink(join);

@@ -44,6 +44,7 @@ const deleteKeyStore = () =>
 
 // Emits these events:
 // - `connection`: `node`, `error` or `session` has changed
+// - `relay`: `account.relay` has been refreshed
 // - `message`: a new message has arrived
 // - `progress`: `{ message, fraction }` of an upload or a download
 // - `signal`: a control message of a call, with its `chat`, `group`, `sender` and `device`
@@ -175,6 +176,9 @@ export class Messenger extends EventTarget {
     if (this.#running) return;
     const controller = new AbortController();
     this.#running = { controller, done: this.#run(controller.signal) };
+    // The user may have corrected the device's clock in another app.
+    const refresh = () => document.hidden || this.#refreshRelay();
+    document.addEventListener("visibilitychange", refresh, { signal: controller.signal });
   }
 
   async stop() {
@@ -196,7 +200,9 @@ export class Messenger extends EventTarget {
   // The next session uses the result. The saved details remain if the relay is unreachable.
   async #refreshRelay() {
     const relay = await discoverRelay().catch(() => undefined);
-    if (relay) this.account.relay = relay;
+    if (!relay) return;
+    this.account.relay = relay;
+    this.#emit("relay");
   }
 
   async #runSession(signal) {

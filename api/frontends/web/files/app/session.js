@@ -1,6 +1,6 @@
 // One connection of the SDK's client, from its start until the app goes offline or the stream fails.
 
-import { isStorageFull } from "../errors.js";
+import { failure, isStorageFull } from "../errors.js";
 import { baseUrl, fetchJson, fetchRelayStatus, nodeUrls } from "../nodes.js";
 import { Client, IndexedDbStore } from "../sdk/index.js";
 import { createQueue } from "./vault.js";
@@ -29,7 +29,7 @@ export function sleep(ms, signal) {
 export async function discoverRelay() {
   const { capabilities, url } = await fetchRelayStatus();
   const clockOffsetMs = capabilities.server_time * 1000 - Date.now();
-  const headers = { "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)) };
+  const headers = { "X-MOSA-Timestamp": String(capabilities.server_time) };
   const { text } = await fetchJson(`${url}/api/v1/auth/challenge?device_id=page`, headers);
   return {
     urls: [...new Set([baseUrl, ...nodeUrls(capabilities)])],
@@ -51,7 +51,7 @@ export function loadMls() {
   mlsModule ??= import("../mls/index.js").then(({ loadMls }) => loadMls());
   return mlsModule.catch((cause) => {
     mlsModule = undefined;
-    throw Object.assign(new Error(cause.message, { cause }), { code: "unreachable" });
+    throw failure("unreachable", cause);
   });
 }
 
