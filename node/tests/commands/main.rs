@@ -33,3 +33,4 @@ mod tls;
 mod tls_cluster;
 mod web;
 mod web_messenger;
+mod web_pages;
