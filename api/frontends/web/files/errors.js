@@ -65,6 +65,7 @@ const MESSAGES_BY_CODE = [
   [translate("error_group_full"), ["group_full"]],
   [translate("choose_members"), ["no_members"]],
   [translate("error_unconfirmed"), ["unconfirmed", "message_conflict"]],
+  [translate("error_waits_for_space"), ["waits_for_space"]],
   [translate("error_canceled"), ["canceled"]],
   [translate("error_device_removed"), ["device_removed"]],
   [translate("left_notice"), ["not_a_member"]],

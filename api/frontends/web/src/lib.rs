@@ -94,10 +94,11 @@ const ASSETS: &[Asset] = assets! {
 /// The assets of the messenger.
 const MESSENGER_ASSETS: &[Asset] = assets! {
     "app/" from "../files/app/":
-    "style.css" "main.js" "backup.js" "call.js" "formats.js" "history.js" "inbox.js" "media.js"
-    "messenger.js" "outbox.js" "session.js" "tabs.js" "vault.js" "views/account.js" "views/call.js"
-    "views/chat.js" "views/chat-list.js" "views/compose.js" "views/forms.js" "views/groups.js"
-    "views/labels.js" "views/message.js" "views/welcome.js"
+    "style.css" "main.js" "backup.js" "blocks.js" "call.js" "devices.js" "formats.js" "history.js"
+    "inbox.js" "media.js" "messenger.js" "outbox.js" "recordings.js" "session.js" "tabs.js"
+    "vault.js" "views/account.js" "views/call.js" "views/chat.js" "views/chat-list.js"
+    "views/compose.js" "views/forms.js" "views/groups.js" "views/labels.js" "views/message.js"
+    "views/welcome.js"
 };
 /// The modules of the TypeScript SDK that run in browsers.
 const SDK_ASSETS: &[Asset] = assets! {

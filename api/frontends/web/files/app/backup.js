@@ -1,5 +1,7 @@
 // The name, contacts and chats that a user's new device gets from the user's other devices.
 
+import { mergeBlocks, ownBlocks } from "./blocks.js";
+import { describeDevice, rememberDevice } from "./devices.js";
 import { cleanName, isUserId, parseObject } from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
 
@@ -9,21 +11,17 @@ const STATUSES = ["active", "blocked"];
 
 const encoder = new TextEncoder();
 
-// Returns the browser and the system, by which a user recognizes this device.
-function describeDevice() {
-  const find = (names) => names.find((name) => navigator.userAgent.includes(name));
-  const browser = find(["Firefox", "Edg", "Chrome", "Safari"])?.replace("Edg", "Edge");
-  return [browser, find(["Android", "iPhone", "iPad", "Windows", "Mac", "Linux"])].filter(Boolean).join(", ");
-}
-
 // Returns the backup as JSON. If it would be too large, the names of group members and then the
 // newest chats are left out. The contacts, groups and blocks from other devices may be a thief's,
 // so they are saved as unconfirmed.
-export function encodeBackup({ account, chats, names }) {
-  const backup = { name: account.name, device: describeDevice(), chats: [], unconfirmed: [], members: [] };
+export function encodeBackup(history) {
+  const { account, chats, names } = history;
+  const backup = { name: account.name, device: describeDevice(), addedAt: account.addedAt, ownGroup: account.ownGroup };
+  Object.assign(backup, { blocks: [], chats: [], unconfirmed: [], members: [] });
   let size = encoder.encode(JSON.stringify(backup)).length;
   const add = (list, entry) =>
     (size += encoder.encode(`${JSON.stringify(entry)},`).length) <= MAX_BACKUP_BYTES && list.push(entry);
+  for (const block of ownBlocks(history)) add(backup.blocks, block);
   const kept = [...chats.values()].filter(({ source, status }) => !source && STATUSES.includes(status));
   for (const { user, group, name, status, isRenamed } of kept) {
     add(backup.chats, { user, group, name: user ? names.get(user) : name, status, isRenamed });
@@ -43,7 +41,9 @@ export function encodeBackup({ account, chats, names }) {
 export function restoreBackup(history, { device, data }, infos) {
   const backup = parseObject(new TextDecoder().decode(data));
   history.account.name ||= cleanName(backup.name);
-  history.account.deviceLabels = { ...history.account.deviceLabels, [device]: cleanName(backup.device) };
+  rememberDevice(history, device, { label: backup.device, addedAt: backup.addedAt });
+  if (infos.some(({ id }) => id === backup.ownGroup)) history.account.ownGroup = backup.ownGroup;
+  mergeBlocks(history, backup.blocks, device);
   const entriesOf = (list) => (Array.isArray(list) ? list : []);
   for (const entry of entriesOf(backup.members)) {
     const name = cleanName(entry?.name);
@@ -65,9 +65,12 @@ export function restoreBackup(history, { device, data }, infos) {
       history.updateChat(chat, info);
     }
     if (!isUserId(user) || user === history.account.user || ![...STATUSES, "request"].includes(status)) continue;
-    // The status and the name come from one backup: the first that is confirmed, or one with a
-    // block.
-    if ((history.directChat(user)?.status ?? "request") !== "request" && status !== "blocked") continue;
+    // A backup from an earlier release has a block only in its chats.
+    if (status === "blocked") mergeBlocks(history, [{ user, isBlocked: true, at: 0 }], device);
+    // The status and the name come from one backup: the first that is confirmed, or the one with the
+    // latest block.
+    const [block, current] = [history.blocks.get(user), history.directChat(user)?.status ?? "request"];
+    if (status === "blocked" ? !block.isBlocked || block.source !== device : current !== "request") continue;
     const chat = history.ensureChat(directChatId(user), { user });
     Object.assign(chat, { status, source: device, isRenamed: entry.isRenamed ? true : undefined });
     if (name) history.names.set(user, name);

@@ -14,6 +14,8 @@ const MAX_PENDING_CANDIDATES = 100;
 // The reasons for a hang-up that the other side shows.
 const REMOTE_REASONS = ["declined", "busy", "no_route", "failed"];
 
+const isAcceptedByPeer = ({ authors, awaitsPeer }) => Boolean(authors?.length) && !awaitsPeer;
+
 // Emits `change` when `state`, `isMuted`, `camera` or `hasRemoteCamera` has changed.
 export class Call extends EventTarget {
   // `calling`, `ringing`, `connecting`, `connected`, `reconnecting` or `ended`.
@@ -56,6 +58,11 @@ export class Call extends EventTarget {
     messenger.session?.client.cancelRing(offer.device);
   }
 
+  // Whether the other user's devices are known to ring for this user.
+  get canRing() {
+    return isAcceptedByPeer(this.chat) || this.#messenger.history.sharesGroupWith(this.chat.user);
+  }
+
   start() {
     return this.#attempt(async () => {
       const { account, history } = this.#messenger;
@@ -69,8 +76,8 @@ export class Call extends EventTarget {
       this.#setTimer(RING_TIMEOUT_MS, () => this.#end("unanswered"));
       this.#woken = [...(history.peerOf(info)?.devices ?? [])];
       for (const device of this.#woken) this.#messenger.session?.client.ring(device);
-      // A ring wakes only a device that has seen this device. Until then, the offer must wake it.
-      const silent = Boolean(this.chat.authors?.length);
+      // A ring wakes only a device that has approved this device. Until then, the offer must wake it.
+      const silent = isAcceptedByPeer(this.chat);
       const expiresAt = this.#messenger.now() + RING_TIMEOUT_MS;
       const sent = this.#send({ type: "offer", sdp: this.#connection.localDescription.sdp, expiresAt }, { id, silent });
       await Promise.all([
@@ -80,9 +87,12 @@ export class Call extends EventTarget {
     });
   }
 
+  // Answers the call, which also accepts the chat of a caller who is not a contact yet.
   answer() {
     return this.#attempt(async () => {
+      if (this.state !== "ringing") return;
       this.#setState("connecting");
+      if (this.chat.status === "request") await this.#messenger.accept(this.chat);
       if (!(await this.#connect())) return;
       await this.#setRemoteDescription({ type: "offer", sdp: this.#offer });
       this.#videoTransceiver().direction = "sendrecv";

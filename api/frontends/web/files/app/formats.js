@@ -9,10 +9,10 @@ const CONTROL_PREFIX = "\0";
 const MAX_INVITATION_LENGTH = 64;
 // The type of each field of a control message. Even a comparison can throw for another type.
 const CONTROL_FIELDS = {
-  string: ["type", "name", "to", "text", "emoji", "sdp", "reason"],
-  number: ["expiresAt"],
-  boolean: ["isAccepted"],
-  object: ["ids", "candidates"],
+  string: ["type", "name", "to", "text", "emoji", "sdp", "reason", "label"],
+  number: ["expiresAt", "size", "addedAt"],
+  boolean: ["isAccepted", "isAsking"],
+  object: ["ids", "candidates", "blocks"],
 };
 // The same limit as that of the name fields.
 const MAX_NAME_LENGTH = 40;

@@ -1,24 +1,30 @@
 // Everything that the messenger keeps on the device, apart from the SDK's keys. Messages stay on
 // disk until a view asks for them, so no operation depends on the length of the history.
 //
-// - `account`: `{ deviceId, user, name, entropy, invite, relay, pendingLink, deviceLabels,
-//   dismissed }`. The `entropy` of the recovery phrase is kept only until the user has saved the
-//   phrase.
+// - `account`: `{ deviceId, user, name, entropy, invite, relay, pendingLink, dismissed, isRemoved }`.
+//   The `entropy` of the recovery phrase is kept only until the user has saved the phrase. The fields
+//   `addedAt`, `deviceLabels`, `deviceDates`, `ownGroup` and `dueSharing` belong to devices.js.
 // - `names`: the name of each user
 // - `policies`: whether the relay has been told to approve or block each device
+// - `blocks`: the latest `{ isBlocked, at, source }` of each user who was ever blocked
 // - `chats`, by id. The `status` is `request`, `active`, `blocked`, `left` or `ended`.
 //   - A one-to-one chat has the other `user`, the `directGroup` that carries the messages, the
 //     `devices` that this group lists for the user, and the `authors` among them that have written.
-//     `isRenamed` marks a contact whose name is not the one that the user accepted.
+//     `isRenamed` marks a contact whose name is not the one that the user accepted. `awaitsPeer`
+//     marks a chat that the user has started, until the other user accepts it.
 //   - A group chat has `group`, `name`, `members`, `isAdmin` and the invitation `link` made here.
 //   - `source` is the user's other device from which the contact, group or block came.
 //   - `needsProfile`, `controls` and `confirmedOrder` are the outbox's work besides messages.
+//   - `draft`, `draftReplyTo` and `recording` are what the user has not sent yet.
 //   - Only this module changes `lastOrder`, `lastIncoming`, `last` and `pending`.
 // - A message is `{ id, chat, order, sender, isOwn, at, replyTo, reactions }`, and one of `text`,
 //   `file`, `call`, `notice` and `isDeleted`. The `state` of an outgoing message is `waiting`,
 //   `sent`, `delivered` or `failed`. A received file has the field `download` until its content is
 //   stored, and `isDeferred` if there was no room for an automatic download. A message from a
 //   removed device has `removedBy`, and its `sender` is `null`.
+//   - A waiting message has `heldIn` if the SDK holds it for that group, and will send it.
+//   - A waiting file `isAnnounced` if a later text has overtaken it. The members then have a message
+//     that `isExpected`, which keeps the file's place.
 //
 // Each chat has a random `slot`, under which it is stored with its messages, and its own key.
 
@@ -31,6 +37,8 @@ const PREVIEW_LENGTH = 200;
 const MAX_AUTOMATIC_BYTES = 32 * 1024 * 1024;
 // With this many digits, the keys of messages sort like their numbers.
 const ORDER_DIGITS = 12;
+
+const TABLES = ["names", "policies", "blocks"];
 
 const orderKey = ({ slot }, kind, order) => `${slot}/${kind}/${String(order).padStart(ORDER_DIGITS, "0")}`;
 
@@ -46,6 +54,10 @@ export const groupChatId = (group) => `group/${group}`;
 
 // Emits `change` after each write. If a message has changed, the `detail` is that message.
 export class History extends EventTarget {
+  account;
+  names;
+  policies;
+  blocks;
   chats = new Map();
   // The messages that wait to be sent or downloaded, by id.
   pending = new Map();
@@ -60,11 +72,18 @@ export class History extends EventTarget {
     const history = new History();
     history.#database = database;
     history.account = JSON.parse((await (await database.get("account"))?.text()) ?? "{}");
-    for (const table of ["names", "policies"])
-      history[table] = new Map(JSON.parse((await database.get(table)) ?? "[]"));
+    for (const table of TABLES) history[table] = new Map(JSON.parse((await database.get(table)) ?? "[]"));
     const chats = await Promise.all((await database.getRange("key/")).map((entry) => history.#loadChat(entry)));
     for (const chat of chats.sort((a, b) => a.createdAt - b.createdAt)) history.chats.set(chat.id, chat);
+    if (history.account.dueSharing === undefined) history.#startSharing();
     return history;
+  }
+
+  // Prepares a device that has never exchanged its state with the user's other devices.
+  #startSharing() {
+    this.account.dueSharing = { isAsking: true };
+    for (const { user, status, source } of this.chats.values())
+      if (status === "blocked") this.blocks.set(user, { isBlocked: true, at: 0, source });
   }
 
   async #loadChat({ slot, blob }) {
@@ -109,6 +128,17 @@ export class History extends EventTarget {
   // saving. A thief may have made them.
   distrust(device) {
     for (const chat of this.chats.values()) if (chat.source === device && !isOver(chat)) chat.status = "request";
+    for (const [user, { source }] of this.blocks) if (source === device) this.blocks.delete(user);
+  }
+
+  // Returns whether the user can write in a chat.
+  canWrite(chat) {
+    return chat.status === "active" && !chat.needsReview && !this.account.isRemoved;
+  }
+
+  // Returns whether `user` is a member of a group in which the user takes part.
+  sharesGroupWith(user) {
+    return [...this.chats.values()].some((chat) => chat.members?.includes(user) && this.canWrite(chat));
   }
 
   // Returns the other member of a one-to-one group, unless one of the two users has left.
@@ -157,9 +187,45 @@ export class History extends EventTarget {
     return order ? (await this.range(chat, order, order))[0] : undefined;
   }
 
-  async loadFile(chat, { order }) {
-    const blob = await this.#database.get(orderKey(chat, "file", order));
+  loadFile(chat, { order }) {
+    return this.#loadBlob(chat, orderKey(chat, "file", order));
+  }
+
+  loadRecording(chat) {
+    return this.#loadBlob(chat, `${chat.slot}/recording`);
+  }
+
+  async #loadBlob(chat, name) {
+    const blob = await this.#database.get(name);
     return blob && this.#keys.get(chat.slot)?.decryptBlob(blob);
+  }
+
+  // Replaces the voice message that a chat has as a draft. Without a `recording`, deletes it.
+  saveRecording(chat, recording, content) {
+    chat.recording = recording;
+    return this.#enqueue(async () => {
+      const key = this.#keys.get(chat.slot);
+      if (key) await this.#write({ [`${chat.slot}/recording`]: content && (await key.encryptBlob(content)) });
+    });
+  }
+
+  // Returns the messages of a chat that wait to be sent, oldest first.
+  waiting(chat) {
+    if (!chat.pending.length) return [];
+    const isWaiting = (message) => message.chat === chat.id && message.state === "waiting";
+    return [...this.pending.values()].filter(isWaiting).sort((a, b) => a.order - b.order);
+  }
+
+  // Saves, and deletes everything that waits to be sent in a chat.
+  async cancelWaiting(chat) {
+    chat.controls = [];
+    await this.save();
+    for (const { id } of this.waiting(chat)) await this.update(chat, id, () => ({ isDeleted: true, isHidden: true }));
+  }
+
+  // Returns an id that depends only on the chat and on the id of one of its messages.
+  deriveId(chat, id) {
+    return this.#keys.get(chat.slot).hash(`derived/${id}`);
   }
 
   // Writes the account, the tables and the chats, which callers change in place.
@@ -180,16 +246,18 @@ export class History extends EventTarget {
   }
 
   // Merges the result of `change` into a message, unless that result is falsy or the message is
-  // missing.
+  // missing. Returns the message if it has changed.
   async update(chat, id, change, content) {
     const file = content && (await this.#keys.get(chat.slot)?.encryptBlob(content));
     return this.#enqueue(async () => {
       const message = await this.find(chat, id);
       const fields = message && !message.isDeleted && change(message);
-      if (!fields) return;
+      if (!fields) return undefined;
       const { order, sender, isOwn, at } = message;
       const kept = fields.isDeleted ? { id, chat: chat.id, order, sender, isOwn, at } : message;
-      await this.#writeMessage(chat, { ...kept, ...fields }, file, {});
+      const changed = { ...kept, ...fields };
+      await this.#writeMessage(chat, changed, file, {});
+      return changed;
     });
   }
 
@@ -231,7 +299,7 @@ export class History extends EventTarget {
   // Writes `values` and everything that has changed in place, with `fields` merged into `chat`.
   async #write(values, { chat: changed, fields, message } = {}, onWritten) {
     const chats = [...this.chats.values()].map((chat) => [chat.slot, chat === changed ? { ...chat, ...fields } : chat]);
-    const all = [["account", this.account], ["names", [...this.names]], ["policies", [...this.policies]], ...chats];
+    const all = [["account", this.account], ...TABLES.map((table) => [table, [...this[table]]]), ...chats];
     const dirty = all
       .map(([name, value]) => [name, JSON.stringify(value)])
       .filter(([name, json]) => json !== this.#saved.get(name));

@@ -5,10 +5,11 @@
 // the messages beyond the limit only if storage is short, and then shows the gap in the chat.
 
 import { isEmoji } from "../reply-view.js";
-import { cleanFileName, cleanName, cleanText, decodeControl, messageId } from "./formats.js";
+import { isOwnGroup, receiveState, scheduleSharing } from "./devices.js";
+import { cleanFileName, cleanName, cleanText, decodeControl, localId, messageId } from "./formats.js";
 import { directChatId, groupChatId, isOver } from "./history.js";
 import { MAX_CONFIRMED } from "./outbox.js";
-import { sleep } from "./session.js";
+import { groupInfo, sleep } from "./session.js";
 
 // The number of unanswered requests from one user, and from all users together.
 const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
@@ -37,6 +38,11 @@ const MAX_DOWNLOADS = 2;
 // Automatic downloads and full requests stop at this share of the browser's quota, so that other
 // messages always have room.
 const MAX_AUTOMATIC_USAGE = 0.5;
+// The SDK orders events only within a group, so a block from another device can arrive after the
+// messages to which it applies. The inbox remembers this many messages for this long.
+const [MAX_RECENT, RECENT_MS] = [1000, 60_000];
+// The SDK's limit for the id of a message.
+const MAX_ID_LENGTH = 128;
 // Another download cannot succeed after these errors. Leaving a group ends the access to its files.
 const LOST_FILE_CODES = [
   "decryption_failed",
@@ -66,7 +72,10 @@ export function applyControl(history, chat, sender, { type, to, emoji, reason })
     if (type === "reaction" && (emoji === "" || isEmoji(emoji)) && !message.notice && !message.call) {
       return { reactions: { ...message.reactions, [sender]: emoji || undefined } };
     }
-    if (type === "delete") return message.sender === sender && !message.call && { isDeleted: true };
+    if (type === "delete") {
+      const isHidden = message.isHidden || message.isExpected;
+      return message.sender === sender && !message.call && { isDeleted: true, isHidden };
+    }
     if (message.call !== "missed" || message.sender === sender) return undefined;
     if (type === "answer") return { call: "answered" };
     return type === "hangup" && reason === "declined" && { call: "declined" };
@@ -82,6 +91,9 @@ export class Inbox {
   // The tasks for busy groups, oldest first.
   #postponed = new Map();
   #isResuming = false;
+  // The latest messages of other users as `{ event, chat, id }`. A message that was discarded because
+  // of a block has no `chat`.
+  #recent = new Set();
 
   // `listener` has the methods `onMessage(message)`, `onSignal(signal)`, `onProgress(message,
   // fraction)` and `onFailure(error)`.
@@ -165,9 +177,9 @@ export class Inbox {
     await this.#session.retry(accept, isBusy).catch(async (error) => {
       // Only a refusal is final. After another failure, the next session gets the invitation again.
       if (error.code === "invalid_store" || isBusy(error) || this.#session.signal.aborted) throw error;
-      await this.#withdraw((await this.#groupInfo(group)).status === "invited" ? decline : ack);
+      await this.#withdraw((await groupInfo(group)).status === "invited" ? decline : ack);
     });
-    const info = await this.#groupInfo(group);
+    const info = await groupInfo(group);
     const chat = this.#history.chatOf(info);
     if (chat && !chat.directGroup) this.#history.updateChat(chat, info);
     const isJoined = (chat) => canLeave(chat) && (chat.directGroup || chat.members);
@@ -180,7 +192,7 @@ export class Inbox {
   // Shows a stranger's invitation as a request. Returns `false` if it exceeds a limit.
   async #addRequest(group, user) {
     const { chats } = this.#history;
-    const info = await this.#groupInfo(group);
+    const info = await groupInfo(group);
     // Another device of the user has answered, or the inviter has withdrawn the invitation.
     if (info.status !== "invited") return info.status === "active";
     if (this.#session.groupStore.size >= MAX_STORE_BYTES) return false;
@@ -205,30 +217,22 @@ export class Inbox {
       : [{ group: this.#session.groups.get(chat.group) }];
     for (const { group } of infos) {
       await this.#withdraw(() => group.leave());
-      this.#history.updateChat(chat, await this.#groupInfo(group));
+      this.#history.updateChat(chat, await groupInfo(group));
     }
     chat.directGroup = undefined;
-  }
-
-  async #groupInfo(group) {
-    try {
-      return await group.info();
-    } catch (error) {
-      if (error.code !== "group_not_found") throw error;
-      return { id: group.id, name: null, members: [], status: "removed" };
-    }
   }
 
   async #handleGroupUpdate(event) {
     const history = this.#history;
     const { kind, change, user, sender, removedBy, device } = event;
-    const info = await this.#groupInfo(event.group);
+    const info = await groupInfo(event.group);
     const chat = history.chatOf(info);
     if (chat && (chat.directGroup ?? info.id) === info.id) history.updateChat(chat, info);
     if (removedBy === history.account.user) history.distrust(device);
     // A new member or device cannot read the profiles that were sent earlier.
     const hasNewReader = ["added", "joined_by_link", "device_added"].includes(change) && user !== history.account.user;
     if (hasNewReader && chat?.status === "active") chat.needsProfile = true;
+    if (["gap", "unreadable"].includes(kind) && !chat && isOwnGroup(history, info)) scheduleSharing(history, true);
     await history.save();
     if (chat && kind === "send_failed") {
       const id = messageId(history.account.user, history.account.deviceId, event.id);
@@ -311,8 +315,10 @@ export class Inbox {
     const control = event.type === "group_file" ? undefined : decodeControl(event.text);
     const content = describeContent(event, control);
     if (removedBy === history.account.user) history.distrust(device);
-    if (this.#statusOf(user) === "blocked" || !(sender || content)) return;
-    const info = await this.#groupInfo(event.group);
+    if (isOwn && control?.type === "device") return this.#handleOwnDevice(event, control);
+    if (this.#statusOf(user) === "blocked") return this.#remember({ event });
+    if (!(sender || content)) return;
+    const info = await groupInfo(event.group);
     // Only a message or a profile starts a chat. Other control messages refer to an existing one.
     const chat =
       content || ["profile", "offer"].includes(control.type) ? this.#chatFor(info, user) : history.chatOf(info);
@@ -336,16 +342,52 @@ export class Inbox {
     if (isOwn) chat.requestedBy = undefined;
     if (isFull(chat) && !(await hasRoom())) return content && this.#addNotice(chat, { kind: "gap" });
     if (sender === chat.user) addAuthor(chat, device);
-    const origin = { id: messageId(user, device, event.id), sender, removedBy, isOwn };
+    if (sender === chat.user && !CALL_SIGNALS.includes(control?.type)) chat.awaitsPeer = undefined;
+    const id = content?.isExpected ? localId(control.to).slice(0, MAX_ID_LENGTH) : event.id;
+    const origin = { id: messageId(user, device, id), sender, removedBy, isOwn };
     origin.at = Math.min(event.sentAt.getTime(), Date.now());
-    if (content) await this.#addMessage(chat, { ...origin, ...content, state: isOwn ? "sent" : undefined });
+    const state = isOwn && !content?.isExpected ? "sent" : undefined;
+    if (content) await this.#addMessage(chat, { ...origin, ...content, state });
     else await this.#handleControl(chat, { ...origin, device, group: info.id }, control);
+    if (content && !isOwn) this.#remember({ event, chat, id: origin.id });
     await this.#countEvent(chat, info, event.text?.length ?? 0);
   }
 
   async #addMessage(chat, fields) {
-    const message = await this.#history.add(chat, fields);
-    if (message && !message.isOwn && !message.call) this.#listener.onMessage(message);
+    const message = (await this.#history.add(chat, fields)) ?? (fields.download && (await this.#fill(chat, fields)));
+    if (message && !message.isOwn && !message.call && !message.isExpected) this.#listener.onMessage(message);
+  }
+
+  // Puts a file into the place that its announcement has kept. Returns the message, if there is one.
+  async #fill(chat, fields) {
+    const fill = ({ isExpected, at }) => isExpected && { ...fields, at, isExpected: undefined };
+    const message = await this.#history.update(chat, fields.id, fill);
+    if (message?.sender && message.sender === chat.user) {
+      chat.controls.push({ type: "delivered", ids: [message.id] });
+      await this.#history.save();
+    }
+    return message;
+  }
+
+  #remember(entry) {
+    this.#recent.add(entry);
+    if (this.#recent.size > MAX_RECENT) this.#recent.delete(this.#recent.values().next().value);
+    setTimeout(() => this.#recent.delete(entry), RECENT_MS);
+  }
+
+  // Applies the blocks of another device of the user, also to the messages that have overtaken them.
+  async #handleOwnDevice(origin, state) {
+    const history = this.#history;
+    const decisions = receiveState(history, origin, state);
+    await history.save();
+    for (const { user, isBlocked, at } of decisions) {
+      if (isBlocked) await history.cancelWaiting(history.directChat(user));
+      const later = [...this.#recent].filter(({ event }) => event.sender === user && at > 0 && event.sentAt >= at);
+      for (const { event, chat, id } of later) {
+        if (chat) await history.update(chat, id, () => ({ isHidden: isBlocked }));
+        else if (!isBlocked) await this.#handleContent(event);
+      }
+    }
   }
 
   async #handleControl(chat, { device, group, ...origin }, control) {
@@ -362,7 +404,9 @@ export class Inbox {
       await this.#addMessage(chat, { ...origin, call: "missed" });
     }
     await applyControl(this.#history, chat, origin.sender, control);
-    if (!isSignal || chat.status !== "active") return;
+    // A fellow member of a group can call before the user has accepted the one-to-one chat.
+    const canRing = () => chat.status === "active" || (isNewRequest(chat) && this.#history.sharesGroupWith(chat.user));
+    if (!isSignal || !canRing()) return;
     const to = type === "offer" ? origin.id : control.to;
     this.#listener.onSignal({ ...control, to, chat, group, device, sender: origin.sender });
   }
@@ -402,9 +446,9 @@ export class Inbox {
       } else {
         await this.#history.update(chat, id, () => ({ isDeferred: true }));
       }
-    } catch ({ name, code, message: detail }) {
+    } catch ({ name, code }) {
       if (this.#session.signal.aborted) return;
-      const result = LOST_FILE_CODES.includes(code) ? DISCARDED_FILE : { error: { name, code, message: detail } };
+      const result = LOST_FILE_CODES.includes(code) ? DISCARDED_FILE : { error: { name, code } };
       await this.#history.update(chat, id, () => result);
     }
     this.#downloads.delete(id);
@@ -424,14 +468,16 @@ function addAuthor(chat, device) {
   if (!chat.authors?.includes(device)) chat.authors = [...(chat.authors ?? []), device].slice(-MAX_USER_DEVICES);
 }
 
-// Returns the fields of a text, a reply or a file, or nothing for another control message.
-// `download` is what the SDK needs to fetch a file.
+// Returns the fields of a text, a reply, a file or its announcement, or nothing for another control
+// message. `download` is what the SDK needs to fetch a file.
 function describeContent(event, control) {
   const { type, group, file, name, size } = event;
   if (type === "group_file")
     return { file: { name: cleanFileName(name), size }, download: { group: { id: group.id }, file } };
   if (!control) return { text: event.text };
   const { to, text } = control;
+  if (control.type === "upload" && to && Number.isSafeInteger(control.size) && control.size >= 0)
+    return { file: { name: cleanFileName(control.name ?? ""), size: control.size }, isExpected: true };
   const isReply = control.type === "reply" && typeof text === "string";
   return isReply
     ? { text: cleanText(text), replyTo: typeof to === "string" ? to.slice(0, 512) : undefined }

@@ -1,5 +1,6 @@
 // Entry point of the messenger. It uses the relay only through the public TypeScript SDK.
 
+import { bindAction } from "../actions.js";
 import { Database } from "../database.js";
 import { $ } from "../dom.js";
 import { failure } from "../errors.js";
@@ -15,7 +16,7 @@ import { askAboutDevices, initAccountDialog, initReminders } from "./views/accou
 import { initCalls } from "./views/call.js";
 import { initChat } from "./views/chat.js";
 import { initChatList } from "./views/chat-list.js";
-import { onClick, onSubmit, openDialog, showError, showLink, showScreen } from "./views/forms.js";
+import { bind, openDialog, showError, showLink, showScreen } from "./views/forms.js";
 import { initNewGroupDialog } from "./views/groups.js";
 import { chatHash, labelWithId, withLabels } from "./views/labels.js";
 import { welcome, withGroupName } from "./views/welcome.js";
@@ -50,18 +51,18 @@ function initLinks(messenger) {
     if (prompt.open) return undefined;
     $("#link-question").replaceChildren(question);
     $("#accept-link").textContent = link.join ? translate("join_group") : translate("accept");
-    onClick($("#accept-link"), () => open(follow).then(() => prompt.close()));
+    bind($("#accept-link"), () => open(follow).then(() => prompt.close()));
     openDialog(prompt);
     return link.join && link.join === agreed && $("#accept-link").click();
   };
-  $("#open-new-chat").onclick = () => {
+  bind($("#open-new-chat"), () => {
     showLink(dialog, { user: account.user, name: account.name });
     // The server draws the QR code, so the code leaves out the user's name.
     $(".qr-code", dialog).src = `page/code.svg?text=${encodeURIComponent(formatLink({ user: account.user }))}`;
     $("form", dialog).reset();
     openDialog(dialog);
-  };
-  onSubmit($("form", dialog), async () => {
+  });
+  bind($("form", dialog), async () => {
     await open(describeLink(messenger, parseLink($("#contact-link").value)).follow);
     dialog.close();
   });
@@ -108,7 +109,7 @@ async function start() {
 }
 
 registerServiceWorker();
-$("#use-here").onclick = () => location.reload();
+bindAction($("#use-here"), () => location.reload());
 if (sessionStorage.getItem(NAME)) {
   sessionStorage.removeItem(NAME);
   showScreen("replaced");

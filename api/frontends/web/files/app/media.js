@@ -8,6 +8,8 @@ const JPEG_QUALITY = 0.85;
 // The formats that browsers record, by extension. Every browser plays the first two.
 const VOICE_TYPES = { weba: "audio/webm", m4a: "audio/mp4", oga: "audio/ogg" };
 const VOICE_BITS_PER_SECOND = 32_000;
+// A page that closes during a recording loses at most this much of it.
+const VOICE_PART_MS = 2000;
 // An encrypted file has a name but no media type, so media are recognized by their extension. SVG
 // is left out because it can contain scripts, which would run with this page's origin.
 const MEDIA_TYPES = new Map([
@@ -44,20 +46,21 @@ export const openMicrophone = () => openTrack({ audio: true }, "no_microphone");
 
 export const openCamera = () => openTrack({ video: { width: 640, height: 480, facingMode: "user" } }, "no_camera");
 
-// Starts to record. Returns a function that stops the recording and resolves to its file. If the
-// system takes the microphone away, the file has what was recorded until then.
-export async function recordVoice() {
+// Starts to record, and calls `onData` with the file so far, regularly and at the end. `stopped`
+// resolves after `stop` is called, or after the system has taken the microphone away.
+export function recordVoice(track, onData) {
   const format = Object.entries(VOICE_TYPES).find(([, type]) => window.MediaRecorder?.isTypeSupported(type));
-  if (!format) throw failure("no_microphone");
-  const [[extension, mimeType], track, parts] = [format, await openMicrophone(), []];
-  const recorder = new MediaRecorder(new MediaStream([track]), { mimeType, audioBitsPerSecond: VOICE_BITS_PER_SECOND });
-  recorder.ondataavailable = ({ data }) => parts.push(data);
-  const stopped = new Promise((resolve) => (recorder.onstop = resolve));
-  recorder.start();
-  return async () => {
-    recorder.stop();
-    await stopped;
+  if (!format) {
     track.stop();
-    return new File(parts, `voice.${extension}`);
+    throw failure("no_microphone");
+  }
+  const [[extension, mimeType], parts] = [format, []];
+  const recorder = new MediaRecorder(new MediaStream([track]), { mimeType, audioBitsPerSecond: VOICE_BITS_PER_SECOND });
+  recorder.ondataavailable = ({ data }) => {
+    parts.push(data);
+    onData(new File(parts, `voice.${extension}`));
   };
+  const stopped = new Promise((resolve) => (recorder.onstop = resolve)).then(() => track.stop());
+  recorder.start(VOICE_PART_MS);
+  return { stop: () => recorder.stop(), stopped };
 }

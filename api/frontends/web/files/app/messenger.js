@@ -3,6 +3,8 @@
 import { failure } from "../errors.js";
 import { entropyToPhrase, generateEntropy, loadWordList, phraseToEntropy } from "../recovery-phrase.js";
 import { encodeBackup, restoreBackup } from "./backup.js";
+import { adoptBlocks, recordBlock } from "./blocks.js";
+import { scheduleSharing, shareState } from "./devices.js";
 import {
   cleanFileName,
   cleanName,
@@ -25,6 +27,10 @@ const STORE_NAME = "messenger";
 const RESTART_MS = 5000;
 // The first session downloads the MLS module, which takes this long on a slow mobile network.
 const START_TIMEOUT_MS = 60_000;
+// Pause before the device's state is sent again, after the relay has refused it.
+const SHARING_PAUSE_MS = 60_000;
+// A device that has just connected needs this long to learn that another device has ended a block.
+const BLOCK_REVIEW_MS = 5000;
 // The most users that one link can admit.
 const LINK_USES = 32;
 
@@ -43,7 +49,7 @@ const deleteKeyStore = () =>
   );
 
 // Emits these events:
-// - `connection`: `node`, `error` or `session` has changed
+// - `connection`: `node`, `error`, `session` or `delays` has changed
 // - `relay`: `account.relay` has been refreshed
 // - `message`: a new message has arrived
 // - `progress`: `{ message, fraction }` of an upload or a download
@@ -54,7 +60,11 @@ export class Messenger extends EventTarget {
   // The error that ended the last session.
   error;
   session;
+  // The error with which the relay postpones the messages of a chat, by the chat's id.
+  delays = new Map();
   #groupStore;
+  // The chats that the user has just blocked on this device.
+  #newBlocks = new WeakSet();
   #running;
   // The phrase of the last attempt to sign in.
   #lastPhrase;
@@ -77,8 +87,9 @@ export class Messenger extends EventTarget {
   // Returns the session, for actions that fail rather than wait while the app is offline. Waits for a
   // session that is still starting.
   async startedSession() {
-    if (!this.session && this.#running) await this.#waitFor(() => this.session, AbortSignal.timeout(START_TIMEOUT_MS));
-    if (!this.session) throw failure("unreachable");
+    const isSettled = () => this.session || this.account.isRemoved;
+    if (this.#running) await this.#waitFor(isSettled, AbortSignal.timeout(START_TIMEOUT_MS));
+    if (!this.session) throw failure(this.account.isRemoved ? "device_removed" : "unreachable");
     return this.session;
   }
 
@@ -149,7 +160,7 @@ export class Messenger extends EventTarget {
       const hasData = infos.length || backups.some(({ data }) => data.length);
       if (!account.entropy && !hasData && (await session.groups.devices()).length === 1)
         throw failure("phrase_not_found");
-      account.user = session.groups.user;
+      Object.assign(account, { user: session.groups.user, addedAt: this.now() });
       for (const backup of backups) restoreBackup(history, backup, infos);
       await history.save();
     } finally {
@@ -171,7 +182,7 @@ export class Messenger extends EventTarget {
     await deleteKeyStore();
   }
 
-  // Connects, and stays connected until `stop` is called.
+  // Connects, and stays connected until `stop` is called or the user removes this device.
   start() {
     if (this.#running) return;
     const controller = new AbortController();
@@ -188,10 +199,16 @@ export class Messenger extends EventTarget {
   }
 
   async #run(signal) {
-    while (!signal.aborted) {
+    while (!signal.aborted && !this.account.isRemoved) {
       this.#refreshRelay();
       await this.#runSession(signal).catch((error) => signal.aborted || (this.error = error));
       this.session = this.node = undefined;
+      this.delays.clear();
+      if (this.error?.code === "device_removed") {
+        this.account.isRemoved = true;
+        // If this fails, the relay reports the removal again at the next start.
+        await this.history.save().catch(() => {});
+      }
       this.#emit("connection");
       await sleep(RESTART_MS, signal);
     }
@@ -225,10 +242,14 @@ export class Messenger extends EventTarget {
           onMessage: (message) => this.#emit("message", message),
           onSignal: (signal) => this.#emit("signal", signal),
           onProgress: (message, fraction) => this.#emit("progress", { message, fraction }),
+          onDelay: (chat, error) => {
+            if (error ? this.delays.set(chat.id, error) : this.delays.delete(chat.id)) this.#emit("connection");
+          },
         };
         new Outbox(this.history, session, listener).start();
         this.#applyPolicies(session).catch(onFailure);
         this.#updateBackup(session).catch(onFailure);
+        this.#shareState(session).catch(onFailure);
         this.#checkSources(session).catch(onFailure);
         new Inbox(this.history, session, listener).run().then(resolve, onFailure);
       });
@@ -261,6 +282,8 @@ export class Messenger extends EventTarget {
     };
     // A block does not apply to the groups that the two users already share.
     const leave = async (chat) => {
+      if (!this.#newBlocks.delete(chat)) await sleep(BLOCK_REVIEW_MS, session.signal);
+      if (chat.status !== "blocked") return;
       for (const { group } of await session.directGroups(chat.user)) await attempt(() => group.leave());
       Object.assign(chat, { directGroup: undefined, needsReview: false });
       await history.save();
@@ -293,9 +316,16 @@ export class Messenger extends EventTarget {
     });
   }
 
+  #shareState(session) {
+    const share = () =>
+      session.retry(() => shareState(this.history, session)).catch(() => sleep(SHARING_PAUSE_MS, session.signal));
+    return this.#followHistory(session, () => (this.account.dueSharing ? share : undefined));
+  }
+
   // Finds the removals of the user's devices that no group has reported.
   async #checkSources(session) {
-    const sources = new Set([...this.history.chats.values()].flatMap(({ source }) => source ?? []));
+    const { chats, blocks } = this.history;
+    const sources = new Set([...chats.values(), ...blocks.values()].flatMap(({ source }) => source ?? []));
     if (!sources.size) return;
     for (const { id } of await session.retry(() => session.groups.devices())) sources.delete(id);
     for (const device of sources) this.history.distrust(device);
@@ -309,6 +339,10 @@ export class Messenger extends EventTarget {
     const isTrusted = ({ source, status }) => wasErased && source === device && status !== "request";
     const trusted = [...history.chats.values()].filter(isTrusted);
     for (const chat of trusted) chat.source = undefined;
+    if (wasErased) {
+      adoptBlocks(history, device);
+      scheduleSharing(history);
+    }
     await history.save();
     // The relay deletes the backup of a removed device. The next sync repeats a failed upload.
     await groups.setBackup(new TextEncoder().encode(encodeBackup(history))).catch(() => {});
@@ -326,7 +360,10 @@ export class Messenger extends EventTarget {
 
   // Returns the current state of the group that carries a chat, and creates the group if necessary.
   async openGroup(chat) {
-    return (await groupOf(this.history, await this.startedSession(), chat)).info();
+    const group = await groupOf(this.history, await this.startedSession(), chat);
+    chat.needsProfile ||= chat.announcedIn !== group.id;
+    await this.history.save();
+    return group.info();
   }
 
   // Sends a signal of a call. Unlike other control messages, it does not wait for a connection.
@@ -352,7 +389,7 @@ export class Messenger extends EventTarget {
   async startChat(link) {
     const { user, name } = this.checkLink(link);
     if (name) this.history.names.set(user, name);
-    const chat = this.history.ensureChat(directChatId(user), { user, status: "active" });
+    const chat = this.history.ensureChat(directChatId(user), { user, status: "active", awaitsPeer: true });
     await this.history.save();
     return chat;
   }
@@ -361,13 +398,14 @@ export class Messenger extends EventTarget {
     await this.#queue(chat, { text: requireText(text), replyTo });
   }
 
-  async sendFile(chat, file) {
-    await this.#queue(chat, { file: { name: cleanFileName(file.name), size: file.size } }, file);
+  // A repeated call with the same `id` has no effect.
+  async sendFile(chat, file, id) {
+    await this.#queue(chat, { file: { name: cleanFileName(file.name), size: file.size } }, file, id);
   }
 
-  #queue(chat, fields, content) {
+  #queue(chat, fields, content, localId = crypto.randomUUID()) {
     const { user, deviceId } = this.account;
-    const id = messageId(user, deviceId, crypto.randomUUID());
+    const id = messageId(user, deviceId, localId);
     return this.history.add(chat, { ...fields, id, sender: user, isOwn: true, state: "waiting" }, content);
   }
 
@@ -376,11 +414,18 @@ export class Messenger extends EventTarget {
     return this.history.update(chat, id, () => ({ isRequested: true, error: undefined }));
   }
 
-  // Sends a copy of a failed message, because the SDK ignores an id that it has sent before. The
-  // original is deleted, also for a recipient that has it after all.
+  // Sends a failed message again. It keeps its id, so no member gets it twice.
   async resend(chat, message) {
-    const { text, replyTo, file } = message;
-    await this.#queue(chat, { text, replyTo, file }, file && (await this.history.loadFile(chat, message)));
+    const [{ history }, { id, text, replyTo, file, error }] = [this, message];
+    if (error?.code !== "unconfirmed") {
+      const retry = { state: "waiting", error: undefined, heldIn: undefined };
+      await history.update(chat, id, ({ state }) => state === "failed" && retry);
+      return;
+    }
+    // The relay has accepted the message, so the SDK would ignore its id. A copy replaces the message,
+    // also for a recipient that has it after all.
+    const content = file && (await history.loadFile(chat, message));
+    await this.#queue(chat, { text, replyTo, file }, content, await history.deriveId(chat, id));
     await this.deleteMessage(chat, message);
   }
 
@@ -415,25 +460,34 @@ export class Messenger extends EventTarget {
 
   // Accepts a request, or unblocks a user.
   accept(chat) {
-    chat.needsProfile = chat.status === "request";
+    if (chat.status === "blocked") this.#recordBlock(chat, false);
+    chat.needsProfile ||= chat.status === "request";
     this.history.decide(chat, "active");
     return this.history.save();
   }
 
-  async block(chat) {
+  // Blocks a user on all devices of this device's user.
+  block(chat) {
+    this.#recordBlock(chat, true);
+    this.#newBlocks.add(chat);
     this.history.decide(chat, "blocked");
-    chat.controls = [];
-    await this.history.save();
-    const waiting = [...this.history.pending.values()].filter((message) => message.chat === chat.id && message.isOwn);
-    for (const { id } of waiting) await this.history.update(chat, id, () => ({ isDeleted: true, isHidden: true }));
+    return this.history.cancelWaiting(chat);
+  }
+
+  #recordBlock({ user }, isBlocked) {
+    recordBlock(this.history, user, isBlocked, this.now());
+    scheduleSharing(this.history);
   }
 
   // Deletes a chat and its messages from this device. Leaves the chat's group first, and the groups of
   // a stranger's request, which no longer count toward the limit of requests.
   async deleteChat(chat) {
-    if (chat.group && chat.status !== "left") await this.leaveGroup(chat);
-    const requested = chat.user && chat.requestedBy ? await (await this.startedSession()).directGroups(chat.user) : [];
-    for (const { group } of requested) await group.leave();
+    if (!this.account.isRemoved) {
+      if (chat.group && chat.status !== "left") await this.leaveGroup(chat);
+      const isRequest = chat.user && chat.requestedBy;
+      const requested = isRequest ? await (await this.startedSession()).directGroups(chat.user) : [];
+      for (const { group } of requested) await group.leave();
+    }
     await this.history.deleteChat(chat);
     await this.#groupStore.replaceKey();
   }
@@ -463,6 +517,10 @@ export class Messenger extends EventTarget {
 
   // Returns the `join` field of an open link to a group. Creates the link if this device has none.
   async invitationLink(chat) {
+    return (await this.startedSession()).inTurn(() => this.#findOrCreateLink(chat));
+  }
+
+  async #findOrCreateLink(chat) {
     const group = await this.#group(chat);
     const keys = async () => (await group.info()).links.map(({ key }) => key);
     const before = await keys();

@@ -1,12 +1,21 @@
 // Sends what waits in the history. Each chat has one queue for its files and one for everything
-// else, so that neither another chat nor a large upload delays a text.
+// else, so that neither another chat nor a large upload delays a text. A text that overtakes a file
+// announces the file first, so the members see the messages in the order in which they were written.
+//
+// The SDK cannot take a message back, and repeats it by itself. A message has therefore failed only
+// if the SDK does not hold it.
 
 import { failure } from "../errors.js";
 import { encodeControl, localId } from "./formats.js";
-import { sleep } from "./session.js";
+import { groupInfo, sleep } from "./session.js";
 
 // Messages that arrive within this time share one confirmation.
 const CONFIRMATION_DELAY_MS = 300;
+// While the relay postpones a chat's messages, the outbox looks this often whether the SDK has sent
+// them, which takes no request. After the last look, the outbox makes an attempt of its own.
+const [BACKLOG_POLL_MS, BACKLOG_POLLS] = [1000, 60];
+// These errors end the session, and the next session continues the work.
+const SESSION_ERRORS = ["invalid_store", "device_removed"];
 // The ids of this many messages fit in one confirmation, even if they have the maximum length.
 export const MAX_CONFIRMED = 100;
 
@@ -28,7 +37,8 @@ export class Outbox {
   #listener;
   #runningQueues = new Set();
 
-  // `listener` has the methods `onProgress(message, fraction)` and `onFailure(error)`.
+  // `listener` has the methods `onProgress(message, fraction)`, `onDelay(chat, error)` and
+  // `onFailure(error)`. `onDelay` gets no error when the chat's messages are no longer postponed.
   constructor(history, session, listener) {
     this.#history = history;
     this.#session = session;
@@ -43,8 +53,8 @@ export class Outbox {
 
   #startQueues() {
     for (const chat of this.#history.chats.values()) {
-      this.#startQueue(`${chat.slot}/files`, () => this.#nextMessage(chat, true));
-      this.#startQueue(chat.slot, () => this.#nextMessage(chat, false) ?? this.#nextControl(chat));
+      this.#startQueue(`${chat.slot}/files`, () => this.#nextFile(chat));
+      this.#startQueue(chat.slot, () => this.#nextText(chat) ?? this.#nextControl(chat));
     }
   }
 
@@ -58,12 +68,15 @@ export class Outbox {
     run().catch(this.#listener.onFailure);
   }
 
-  #nextMessage(chat, isFile) {
-    if (!chat.pending.length) return undefined;
-    const isNext = (message) =>
-      message.chat === chat.id && message.state === "waiting" && Boolean(message.file) === isFile;
-    const message = [...this.#history.pending.values()].find(isNext);
-    return message && (() => this.#sendAndRecord(chat, message));
+  // A file waits for all earlier messages.
+  #nextFile(chat) {
+    const [message] = this.#history.waiting(chat);
+    return message?.file && (() => this.#sendAndRecord(chat, message.id));
+  }
+
+  #nextText(chat) {
+    const message = this.#history.waiting(chat).find(({ file }) => !file);
+    return message && (() => this.#sendAndRecord(chat, message.id));
   }
 
   #nextControl(chat) {
@@ -89,7 +102,8 @@ export class Outbox {
     await sleep(CONFIRMATION_DELAY_MS, this.#session.signal);
     const last = Math.min(chat.lastIncoming, chat.confirmedOrder + MAX_CONFIRMED);
     const messages = await this.#history.range(chat, chat.confirmedOrder + 1, last);
-    const ids = messages.filter(({ sender, call }) => sender === chat.user && !call).map(({ id }) => id);
+    const hasArrived = ({ sender, call, isExpected }) => sender === chat.user && !call && !isExpected;
+    const ids = messages.filter(hasArrived).map(({ id }) => id);
     if (ids.length) await this.#trySend(chat, { type: "delivered", ids });
     chat.confirmedOrder = last;
     await this.#history.save();
@@ -97,61 +111,108 @@ export class Outbox {
 
   // Sends the profile if it is due, and then `control`. Returns `false` if that has failed for good.
   async #trySend(chat, control) {
-    try {
-      await this.#session.retry(async () => {
-        const group = await this.#openGroup(chat);
-        if (control) await sendControl(group, control);
-      });
-      return true;
-    } catch (error) {
-      if (this.#session.signal.aborted || error.code === "invalid_store") throw error;
-      return false;
+    const error = await this.#persevere(chat, async () => {
+      const group = await this.#openGroup(chat);
+      if (control) await sendControl(group, control);
+    });
+    return !error;
+  }
+
+  // Repeats `send` until it succeeds, or until it fails and the SDK holds nothing for the chat. Returns
+  // the error in the second case.
+  async #persevere(chat, send) {
+    for (;;) {
+      const error = await this.#session.retry(send).catch((error) => error);
+      this.#session.signal.throwIfAborted();
+      if (SESSION_ERRORS.includes(error?.code)) throw error;
+      const isPostponed = error && (await this.#backlog(chat)).length > 0;
+      if (!isPostponed) this.#listener.onDelay(chat, undefined);
+      if (!isPostponed || error.code === "canceled") return error;
+      this.#listener.onDelay(chat, error);
+      for (let polls = 0; polls < BACKLOG_POLLS && (await this.#backlog(chat)).length; polls++)
+        await sleep(BACKLOG_POLL_MS, this.#session.signal);
     }
   }
 
-  async #sendAndRecord(chat, message) {
-    let result;
-    try {
-      result = { state: "sent", recipients: await this.#session.retry(() => this.#send(chat, message)) };
-    } catch ({ name, code, message: detail }) {
-      if (this.#session.signal.aborted) return;
-      result = { state: "failed", error: { name, code, message: detail } };
-    }
+  // Returns the ids of the messages that the SDK holds for a chat.
+  async #backlog(chat) {
+    const id = chat.group ?? chat.directGroup;
+    return id ? (await groupInfo(this.#session.groups.get(id))).unsent : [];
+  }
+
+  async #sendAndRecord(chat, id) {
+    let recipients;
+    const error = await this.#persevere(chat, async () => {
+      recipients = await this.#send(chat, id).catch(async (error) => {
+        if ((await this.#backlog(chat)).includes(localId(id)))
+          await this.#history.update(chat, id, ({ heldIn }) => !heldIn && { heldIn: chat.group ?? chat.directGroup });
+        throw error;
+      });
+    });
+    const result = error ? { state: "failed", error: { name: error.name, code: error.code } } : { state: "sent" };
     // The confirmation of delivery can overtake the relay's response.
-    await this.#history.update(chat, message.id, ({ state }) => state === "waiting" && result);
+    await this.#history.update(chat, id, ({ state }) => state === "waiting" && { ...result, recipients });
   }
 
   // Sends a message. In a one-to-one chat, returns the devices that can receive it.
-  async #send(chat, message) {
-    const { file, text, replyTo } = message;
-    const id = localId(message.id);
-    const checkWanted = () => {
-      if (!this.#history.pending.has(message.id)) throw failure("canceled");
-    };
-    const onProgress = (done, total) => {
-      checkWanted();
-      this.#listener.onProgress(message, done / total);
-    };
-    checkWanted();
-    const group = await this.#openGroup(chat);
-    const content = file && (await this.#history.loadFile(chat, message));
-    checkWanted();
-    if (file) await group.sendFile(content, { id, name: file.name, onProgress });
-    else await group.send(replyTo ? encodeControl({ type: "reply", to: replyTo, text }) : text, { id });
+  async #send(chat, id) {
+    const message = this.#requireWaiting(id);
+    const group = await (message.heldIn ? this.#awaitHeld(message) : this.#handOver(chat, message));
     if (chat.group) return undefined;
     const peer = this.#history.peerOf(await group.info());
     if (!peer) throw failure("not_accepted");
     return peer.devices;
   }
 
+  // Returns a message. Throws if the user has deleted it, or if its outcome is known.
+  #requireWaiting(id) {
+    if (!this.#history.pending.has(id)) throw failure("canceled");
+    return this.#history.pending.get(id);
+  }
+
+  // Returns the message's group when the SDK no longer holds the message. If the SDK has given up, the
+  // inbox gets the update `send_failed`.
+  async #awaitHeld({ id, heldIn }) {
+    await this.#session.connected();
+    const group = this.#session.groups.get(heldIn);
+    const error = await this.#session.flush(group);
+    if ((await group.info()).unsent.includes(localId(id))) throw error ?? failure("review_required");
+    return group;
+  }
+
+  // Gives a message to the SDK, and returns its group.
+  async #handOver(chat, message) {
+    const { file, text, replyTo } = message;
+    const id = localId(message.id);
+    const onProgress = (done, total) => {
+      this.#requireWaiting(message.id);
+      this.#listener.onProgress(message, done / total);
+    };
+    const group = await this.#openGroup(chat);
+    const content = file && (await this.#history.loadFile(chat, message));
+    if (!file) await this.#announceFiles(chat, group, message);
+    this.#requireWaiting(message.id);
+    if (file) await group.sendFile(content, { id, name: file.name, onProgress });
+    else await group.send(replyTo ? encodeControl({ type: "reply", to: replyTo, text }) : text, { id });
+    return group;
+  }
+
+  // Announces the files that a text is about to overtake.
+  async #announceFiles(chat, group, text) {
+    for (const { id, file, order, isAnnounced } of this.#history.waiting(chat)) {
+      if (!file || isAnnounced || order > text.order) continue;
+      await sendControl(group, { type: "upload", to: id, ...file });
+      await this.#history.update(chat, id, () => ({ isAnnounced: true }));
+    }
+  }
+
   // Returns the chat's group, after sending the user's name if the members may not have it.
   async #openGroup(chat) {
-    // The SDK cannot take a message back, so it gets none while earlier ones cannot be sent.
+    // The SDK gets no message while earlier ones cannot be sent.
     await this.#session.connected();
     if (this.#history.chats.get(chat.id) !== chat) throw failure("canceled");
     const group = await groupOf(this.#history, this.#session, chat);
-    const { unsent } = await group.info();
-    if (unsent.length) await this.#session.groups.sync().catch((error) => error.isRetryable && Promise.reject(error));
+    await this.#session.flush(group);
     if (chat.announcedIn === group.id && !chat.needsProfile) return group;
     // A request for a profile that arrives during the send must cause another one.
     Object.assign(chat, { announcedIn: group.id, needsProfile: false });

@@ -44,6 +44,16 @@ export async function discoverRelay() {
   };
 }
 
+// Returns the state of a group, even if the SDK has forgotten the group.
+export async function groupInfo(group) {
+  try {
+    return await group.info();
+  } catch (error) {
+    if (error.code !== "group_not_found") throw error;
+    return { id: group.id, name: null, members: [], unsent: [], status: "removed" };
+  }
+}
+
 let mlsModule;
 
 // Loads the MLS module once. The demo has no module, so it is imported only when it is needed.
@@ -102,6 +112,16 @@ export class Session {
         await sleep(Math.max(error.retryAfterMs ?? 0, PAUSE_MS), this.signal);
       }
     }
+  }
+
+  // Sends the messages that the SDK still holds for `group`. Returns the error that has stopped this,
+  // which can also be another group's. Throws the error if it is temporary.
+  async flush(group) {
+    if (!(await group.info()).unsent.length) return undefined;
+    return this.groups.sync().catch(async (error) => {
+      if (error.isRetryable && (await group.info()).unsent.length) throw error;
+      return error;
+    });
   }
 
   // Returns the groups that can carry the one-to-one chat with `user`.

@@ -1,16 +1,24 @@
 // The account dialog, with the user's recovery phrase and devices, and the reminders that lead to
 // it.
 
+import { bindAction } from "../../actions.js";
 import { $, createElement } from "../../dom.js";
 import { translate } from "../../i18n.js";
 import { initPhraseBackup } from "../../phrase-view.js";
 import { initNotifications } from "../../service-worker.js";
+import { describeDevice } from "../devices.js";
 import { readPhrase } from "../messenger.js";
-import { onClick, onSubmit, openDialog, showError } from "./forms.js";
+import { bind, openDialog, showError } from "./forms.js";
 
-// Returns the id of a device, with its browser and system if they are known.
+const dateFormat = new Intl.DateTimeFormat(document.documentElement.lang, { dateStyle: "medium", timeStyle: "short" });
+
+// Returns the browser and the system of a device, the time at which it was added, and its id.
 function renderDevice({ account }, id) {
-  const label = createElement("span", createElement("b", account.deviceLabels?.[id]));
+  const isThis = id === account.deviceId;
+  const name = isThis ? describeDevice() : account.deviceLabels?.[id];
+  const addedAt = isThis ? account.addedAt : account.deviceDates?.[id];
+  const label = createElement("span", createElement("b", name || translate("device_unknown")), "device");
+  if (addedAt) label.append(createElement("span", translate("device_added", { date: dateFormat.format(addedAt) })));
   label.append(createElement("small", id));
   return label;
 }
@@ -18,8 +26,8 @@ function renderDevice({ account }, id) {
 function askToRemove(messenger, id) {
   const dialog = $("#remove-device");
   const form = $("form", dialog);
-  $("h2", dialog).textContent = translate("remove_named", { name: id });
-  onSubmit(form, async () => {
+  $("#device-to-remove").replaceChildren(renderDevice(messenger, id));
+  bind(form, async () => {
     await messenger.removeDevice(await readPhrase($("textarea", form).value), id);
     await renderDevices(messenger);
     dialog.close();
@@ -35,8 +43,9 @@ async function renderDevices(messenger) {
   const rows = others.map(({ id }) => {
     const [row, button] = [createElement("li"), createElement("button", translate("remove"), "secondary")];
     button.ariaLabel = translate("remove_named", { name: id });
-    button.onclick = () => askToRemove(messenger, id);
+    bind(button, () => askToRemove(messenger, id));
     row.append(renderDevice(messenger, id), button);
+    button.ariaDescribedByElements = [row.firstChild];
     return row;
   });
   $("#devices").replaceChildren(...rows);
@@ -52,16 +61,17 @@ export async function askAboutDevices(messenger, phrase) {
       [translate("device_erased"), true],
       [translate("device_stolen"), false],
     ]) {
-      onClick(row.appendChild(createElement("button", label, "secondary")), async () => {
+      const remove = async () => {
         await messenger.removeDevice(phrase, id, { wasErased });
         row.remove();
         if (!list.children.length) dialog.close();
-      });
+      };
+      bind(row.appendChild(createElement("button", label, "secondary")), remove, translate("remove_device_confirm"));
     }
     return row;
   });
   list.replaceChildren(...rows);
-  $("#keep-devices").onclick = () => dialog.close();
+  bind($("#keep-devices"), () => dialog.close());
   // The buttons hold the phrase.
   dialog.onclose = () => list.replaceChildren();
   if (rows.length) openDialog(dialog);
@@ -69,11 +79,11 @@ export async function askAboutDevices(messenger, phrase) {
 
 // Shows a reminder until the user dismisses it, or until `show(false)` is called.
 function initReminder({ account, history }, reminder) {
-  $(".dismiss", reminder).onclick = () => {
+  bindAction($(".dismiss", reminder), () => {
     reminder.hidden = true;
     account.dismissed = [...(account.dismissed ?? []), reminder.id];
     history.save().catch(() => {});
-  };
+  });
   return (isDue) => (reminder.hidden = !isDue || Boolean(account.dismissed?.includes(reminder.id)));
 }
 
@@ -82,7 +92,7 @@ export async function initReminders(messenger, database) {
   const [suggest, warn] = ["#notifications-reminder", "#storage-warning"].map((id) => initReminder(messenger, $(id)));
   const persist = async () => warn(!(await navigator.storage?.persist?.().catch(() => false)));
   persist();
-  $("#notifications-reminder button").onclick = () => $("#toggle-notifications").click();
+  bindAction($("#notifications-reminder button"), () => $("#toggle-notifications").click());
   await messenger.connected();
   await initNotifications(
     async () => (await messenger.startedSession()).client,
@@ -98,17 +108,23 @@ export async function initReminders(messenger, database) {
 // `erase` deletes everything that this browser has stored.
 export function initAccountDialog(messenger, erase) {
   const [dialog, { account }] = [$("#account"), messenger];
-  const open = () => {
-    $("#new-name").value = account.name ?? "";
-    $("#device-id").textContent = translate("device_id", { id: account.deviceId });
-    openDialog(dialog);
+  const describeOthers = () => JSON.stringify([account.deviceLabels, account.deviceDates]);
+  let shown;
+  const showDevices = () => {
+    shown = describeOthers();
     renderDevices(messenger).catch((error) => showError(dialog, error));
   };
-  $("#open-account").onclick = open;
+  const open = () => {
+    $("#new-name").value = account.name ?? "";
+    $("#this-device").replaceChildren(renderDevice(messenger, account.deviceId));
+    // An earlier list would hide that the current one is unknown.
+    $("#devices").replaceChildren();
+    openDialog(dialog);
+    showDevices();
+  };
+  messenger.history.addEventListener("change", () => dialog.open && shown !== describeOthers() && showDevices());
+  bind($("#open-account"), open);
   initPhraseBackup(account.entropy && Uint8Array.from(account.entropy), open, () => messenger.erasePhrase());
-  onSubmit($("#rename"), () => messenger.rename($("#new-name").value).then(() => dialog.close()));
-  onClick($("#erase"), () => {
-    const question = account.entropy ? translate("sign_out_no_backup") : translate("erase_confirm");
-    return confirm(question) && erase();
-  });
+  bind($("#rename"), () => messenger.rename($("#new-name").value).then(() => dialog.close()));
+  bind($("#erase"), erase, () => (account.entropy ? translate("sign_out_no_backup") : translate("erase_confirm")));
 }

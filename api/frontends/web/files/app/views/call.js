@@ -5,7 +5,7 @@ import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { closeNotifications, notifyIfHidden } from "../../service-worker.js";
 import { Call } from "../call.js";
-import { showError } from "./forms.js";
+import { bind } from "./forms.js";
 import { chatTitle, renderAvatar, withLabels } from "./labels.js";
 
 const STATES = {
@@ -88,6 +88,7 @@ export function initCalls(messenger) {
     if (isOver && !reason) return dialog.close();
     $("#call-avatar").replaceChildren(renderAvatar(messenger, chat));
     status.replaceChildren(text ? withLabels(text, { peer: chatTitle(messenger, chat) }) : errorMessage(reason));
+    $("#call-hint").hidden = state !== "calling" || call.canRing;
     const hasFocus = (button) => button === document.activeElement;
     const hidden = {
       "#answer-call": !isRinging,
@@ -120,15 +121,11 @@ export function initCalls(messenger) {
     notifyIfHidden(status.textContent, "", { tag: "call", requireInteraction: true });
   };
 
-  $("#answer-call").onclick = () => call.answer();
-  $("#mute").onclick = () => call.toggleMute();
-  $("#camera").onclick = async ({ currentTarget: button }) => {
-    if (button.ariaBusy) return;
-    button.ariaBusy = "true";
-    await call.toggleCamera().catch((error) => showError(dialog, error));
-    button.ariaBusy = null;
-  };
-  $("#end-call").onclick = $("#decline-call").onclick = $("#close-call").onclick = () => dialog.close();
+  // The next call must find the button ready, even if this one still waits for the microphone.
+  bind($("#answer-call"), () => void call.answer());
+  bind($("#mute"), () => call.toggleMute());
+  bind($("#camera"), () => call.toggleCamera());
+  for (const id of ["#end-call", "#decline-call", "#close-call"]) bind($(id), () => dialog.close());
   // The event comes late, so the dialog may already be open again.
   dialog.onclose = () => dialog.open || call.hangUp();
   messenger.addEventListener("signal", ({ detail: signal }) => {
@@ -139,6 +136,7 @@ export function initCalls(messenger) {
       notifyIfHidden(chatTitle(messenger, signal.chat).textContent, translate("call_missed"));
   });
   return (chat) => {
+    if (call && call.state !== "ended") return;
     show(new Call(messenger, chat));
     call.start();
   };

@@ -2,7 +2,7 @@
 
 import { renderChatRow, replaceChatRows } from "../../chat-view.js";
 import { $, createElement } from "../../dom.js";
-import { errorMessage } from "../../errors.js";
+import { errorMessage, failure } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { closeNotifications, notifyIfHidden } from "../../service-worker.js";
 import { throttle } from "./forms.js";
@@ -26,6 +26,7 @@ function statusPreview(messenger, chat, message) {
 }
 
 function preview(messenger, chat, message) {
+  if (message.isHidden) return "";
   if (message.notice) return renderNotice(messenger, message.notice);
   const text = createElement("span", messageText(message).slice(0, PREVIEW_LENGTH));
   const hasAuthor = message.removedBy || (chat.group && message.sender && !message.isOwn);
@@ -67,7 +68,9 @@ function initConnectionStatus(messenger) {
     for (const status of document.querySelectorAll(".connection-status")) status.textContent = text;
   };
   const update = () => {
-    const { node, error } = messenger;
+    const { isRemoved } = messenger.account;
+    const [{ node }, error] = [messenger, isRemoved ? failure("device_removed") : messenger.error];
+    document.body.classList.toggle("removed", Boolean(isRemoved));
     if (node) {
       timer = clearTimeout(timer);
       show("");

@@ -4,8 +4,8 @@ import { focusChat, followMessages } from "../../chat-view.js";
 import { $ } from "../../dom.js";
 import { translate } from "../../i18n.js";
 import { parseLink } from "../formats.js";
-import { initCompose } from "./compose.js";
-import { onClick, showError, throttle } from "./forms.js";
+import { Compose } from "./compose.js";
+import { bind, showError, throttle } from "./forms.js";
 import { showInvitation, showMembers } from "./groups.js";
 import { chatHash, chatTitle, renderAvatar, userLabel, withLabels } from "./labels.js";
 import { MessageView } from "./message.js";
@@ -14,7 +14,8 @@ import { MessageView } from "./message.js";
 const PAGE_SIZE = 100;
 
 // Returns why the user cannot write in a chat, if the reason is not an unanswered request.
-function restriction(chat) {
+function restriction({ account }, chat) {
+  if (account.isRemoved) return translate("removed_notice");
   if (chat.status === "blocked") return translate("blocked_notice");
   if (chat.status === "left") return translate("left_notice");
   return chat.status === "ended" ? translate("ended_notice") : "";
@@ -27,11 +28,11 @@ function requestQuestion(messenger, chat) {
 }
 
 function renderHeader(messenger, chat) {
-  const { relay } = messenger.account;
-  const isActive = chat.status === "active";
-  const canWrite = isActive && !chat.needsReview;
+  const { relay, isRemoved } = messenger.account;
+  const isActive = chat.status === "active" && !isRemoved;
+  const canWrite = messenger.history.canWrite(chat);
   // The review of a group from a removed device also answers its request.
-  const needsReview = chat.needsReview && (isActive || (chat.group && chat.source));
+  const needsReview = chat.needsReview && !isRemoved && (isActive || (chat.group && chat.source));
   const title = chatTitle(messenger, chat);
   // The dialog of the members has their ids.
   const members = (chat.members ?? []).flatMap((user) => [", ", $("bdi", userLabel(messenger, user))]).slice(1);
@@ -44,17 +45,42 @@ function renderHeader(messenger, chat) {
   $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title.textContent });
   $("#start-call").hidden = !(relay.hasCalls && canWrite && chat.user);
   $("#open-invite").hidden = !(canWrite && chat.isAdmin);
-  $("#request").hidden = chat.status !== "request" || Boolean(needsReview);
+  $("#request").hidden = chat.status !== "request" || Boolean(needsReview || isRemoved);
   $("#request p").replaceChildren(requestQuestion(messenger, chat));
-  $("#restriction").textContent = restriction(chat);
+  $("#restriction").textContent = restriction(messenger, chat);
   $("#restriction").hidden = !$("#restriction").textContent;
   $("#review").hidden = !needsReview;
   $("#compose").hidden = !canWrite;
-  $("#block").hidden = $("#block-request").hidden = !chat.user;
+  $("#block").hidden = $("#block-request").hidden = !chat.user || Boolean(isRemoved);
   $("#block").textContent = chat.status === "blocked" ? translate("unblock") : translate("block");
   $("#open-members").hidden = $("#leave-group").hidden = !(chat.group && isActive);
   // Deleting the chat would lift the block.
   $("#delete-chat").hidden = chat.status === "blocked";
+}
+
+// Binds the buttons that change the chat from `current()`. `onDone` follows each of their actions.
+function bindChatActions(messenger, current, onDone) {
+  const bindMenu = (selector, action, question) => {
+    const run = async () => {
+      $("#chat-menu").open = false;
+      await action(current());
+      onDone();
+    };
+    bind($(selector), run, question);
+  };
+  const deleteChat = async (chat) => {
+    await messenger.deleteChat(chat);
+    location.hash = "";
+  };
+  const isBlocked = () => current().status === "blocked";
+  const blockQuestion = () =>
+    !isBlocked() && translate("block_confirm", { peer: chatTitle(messenger, current()).textContent });
+
+  bindMenu("#accept-request", (chat) => messenger.accept(chat));
+  bindMenu("#block-request", (chat) => messenger.block(chat), blockQuestion);
+  bindMenu("#block", (chat) => (isBlocked() ? messenger.accept(chat) : messenger.block(chat)), blockQuestion);
+  bindMenu("#leave-group", (chat) => messenger.leaveGroup(chat), translate("leave_group_confirm"));
+  for (const id of ["#delete-request", "#delete-chat"]) bindMenu(id, deleteChat, translate("delete_history_confirm"));
 }
 
 // The messages of the open chat, from the `order` `first` to the newest.
@@ -124,14 +150,15 @@ export function initChat(messenger, call) {
   const [view, list, input] = [$("#chat"), $("#chat .message-list"), $("#message-input")];
   const scrolling = followMessages(list);
   const onError = (error) => showError(view, error);
-  const compose = initCompose(messenger, scrolling.jump, onError);
+  const compose = new Compose(messenger, scrolling.jump, onError);
   let chat;
   let messages;
+  const reply = (message) => compose.reply(message);
 
   const open = (other) => {
     messages?.remove();
     chat = other;
-    messages = chat && new MessageList({ messenger, chat, reply: compose.reply, onResize: scrolling.update });
+    messages = chat && new MessageList({ messenger, chat, reply, onResize: scrolling.update });
     compose.open(chat);
     $("#chat [role=alert]").textContent = "";
     $("#chat-menu").open = false;
@@ -150,26 +177,12 @@ export function initChat(messenger, call) {
   };
   const renderSoon = throttle(render);
   // The control that starts an action is often hidden afterward, so the focus needs a new place.
-  const bind = (selector, action) =>
-    onClick($(selector), async () => {
-      $("#chat-menu").open = false;
-      await action();
-      render();
-      if (chat) focusChat(list, input);
-      else $("#open-new-chat").focus();
-    });
-  const deleteChat = async () => {
-    await messenger.deleteChat(chat);
-    location.hash = "";
+  const moveFocus = () => {
+    render();
+    if (chat) focusChat(list, input);
+    else $("#open-new-chat").focus();
   };
-  const toggleBlock = () => (chat.status === "blocked" ? messenger.accept(chat) : messenger.block(chat));
-
-  bind("#accept-request", () => messenger.accept(chat));
-  bind("#delete-request", () => (!chat.source || confirm(translate("delete_history_confirm"))) && deleteChat());
-  bind("#block-request", toggleBlock);
-  bind("#block", toggleBlock);
-  bind("#leave-group", () => confirm(translate("leave_group_confirm")) && messenger.leaveGroup(chat));
-  bind("#delete-chat", () => confirm(translate("delete_history_confirm")) && deleteChat());
+  bindChatActions(messenger, () => chat, moveFocus);
   for (const menu of view.querySelectorAll("details")) {
     addEventListener("click", ({ target }) => menu.contains(target) || (menu.open = false));
     menu.onkeydown = ({ key }) => {
@@ -179,14 +192,14 @@ export function initChat(messenger, call) {
     };
   }
   for (const button of [$("#open-members"), $("#review button")]) {
-    button.onclick = () => {
+    bind(button, () => {
       $("#chat-menu").open = false;
       showMembers(messenger, chat).catch(onError);
-    };
+    });
   }
-  $("#open-invite").onclick = () => showInvitation(messenger, chat);
-  $("#start-call").onclick = () => call(chat);
-  onClick($("#earlier button"), async () => {
+  bind($("#open-invite"), () => showInvitation(messenger, chat));
+  bind($("#start-call"), () => call(chat));
+  bind($("#earlier button"), async () => {
     await messages.loadEarlier();
     const fromBottom = list.scrollHeight - list.scrollTop;
     messages?.render(false);

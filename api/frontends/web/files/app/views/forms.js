@@ -1,6 +1,7 @@
 // Helpers for the messenger's dialogs and forms.
 
-import { $, runAction } from "../../dom.js";
+import { bindAction } from "../../actions.js";
+import { $ } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { formatLink } from "../formats.js";
@@ -17,28 +18,21 @@ export function showError(element, error) {
   errorArea(element).textContent = errorMessage(error);
 }
 
-function run(button, action) {
-  const area = errorArea(button);
-  area.textContent = "";
-  return runAction(button, action, (error) => (area.textContent = errorMessage(error)));
-}
-
-// Runs `action` when a button is pressed, and shows its error in the same dialog or section.
-export function onClick(button, action) {
-  button.onclick = () => run(button, action);
-}
-
-export function onSubmit(form, action) {
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    const button = $("button:not([type=button])", form);
-    if (!button.disabled) run(button, action);
+// Binds a button or a form to `action`, and shows its error in the same dialog or section. The user
+// must first confirm the `question`, if there is one.
+export function bind(control, action, question) {
+  let area;
+  const run = () => {
+    area = errorArea(control);
+    area.textContent = "";
+    return action();
   };
+  bindAction(control, run, { question, onError: (error) => (area.textContent = errorMessage(error)) });
 }
 
 export function openDialog(dialog) {
   $("[role=alert]", dialog).textContent = "";
-  $(".close", dialog).onclick = () => dialog.close();
+  bindAction($(".close", dialog), () => dialog.close());
   if (!dialog.open) dialog.showModal();
 }
 
@@ -48,7 +42,7 @@ export function showLink(container, fields) {
   const [url, button] = [formatLink(fields), $(".copy-link", container)];
   const label = navigator.share ? translate("share_link") : translate("contact_copy");
   [$("input[readonly]", container).value, button.textContent] = [url, label];
-  onClick(button, async () => {
+  bind(button, async () => {
     if (navigator.share)
       return navigator.share({ url }).catch((error) => error.name === "AbortError" || Promise.reject(error));
     await navigator.clipboard.writeText(url);

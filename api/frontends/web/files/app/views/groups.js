@@ -3,8 +3,10 @@
 import { $, createElement } from "../../dom.js";
 import { failure } from "../../errors.js";
 import { translate } from "../../i18n.js";
-import { onClick, onSubmit, openDialog, showError, showLink } from "./forms.js";
+import { bind, openDialog, showError, showLink } from "./forms.js";
 import { chatHash, labelWithId, userLabel } from "./labels.js";
+
+const CANCEL_LINKS_QUESTION = translate("cancel_links_confirm");
 
 // Fills a form with a checkbox for each contact that is not in `members`.
 function renderChoices(messenger, form, members = []) {
@@ -28,9 +30,12 @@ export function showInvitation(messenger, chat) {
   const [dialog, { registration, allowsGuests }] = [$("#invite"), messenger.account.relay];
   $("#needs-account").hidden = !(registration === "closed" || (registration === "invite" && !allowsGuests));
   $(".link", dialog).hidden = true;
-  onClick($("#cancel-link"), () => messenger.cancelLinks(chat).then(() => dialog.close()));
+  bind($("#cancel-link"), () => messenger.cancelLinks(chat).then(() => dialog.close()), CANCEL_LINKS_QUESTION);
   openDialog(dialog);
+  dialog.dataset.chat = chat.id;
   const show = (join) => {
+    // The user may have opened the dialog of another group meanwhile.
+    if (dialog.dataset.chat !== chat.id) return;
     showLink(dialog, { name: chat.name, from: messenger.account.name, join });
     $(".link", dialog).hidden = false;
   };
@@ -39,13 +44,13 @@ export function showInvitation(messenger, chat) {
 
 export function initNewGroupDialog(messenger) {
   const [dialog, form] = [$("#new-group"), $("#new-group form")];
-  $("#open-new-group").onclick = () => {
+  bind($("#open-new-group"), () => {
     form.reset();
     renderChoices(messenger, form);
     openDialog(dialog);
     $("#group-name").focus();
-  };
-  onSubmit(form, async () => {
+  });
+  bind(form, async () => {
     const users = chosenUsers(form);
     const chat = await messenger.createGroup($("#group-name").value, users);
     dialog.close();
@@ -65,18 +70,19 @@ export async function showMembers(messenger, chat) {
       const label = row.appendChild(createElement("span", name));
       if (isAdmin) label.append(createElement("b", translate("admin")));
       if (user === messenger.account.user) return row;
-      const chatButton = row.appendChild(createElement("button", translate("message"), "secondary"));
+      const actions = row.appendChild(createElement("div"));
+      const chatButton = actions.appendChild(createElement("button", translate("message"), "secondary"));
       chatButton.ariaLabel = translate("compose_to", { peer: name.textContent });
       chatButton.hidden = !chat.group || info.needsReview;
-      onClick(chatButton, async () => {
+      bind(chatButton, async () => {
         location.hash = chatHash(await messenger.startChat({ user }));
         dialog.close();
       });
       if (!canEdit) return row;
-      const button = row.appendChild(createElement("button", translate("remove"), "secondary"));
+      const button = actions.appendChild(createElement("button", translate("remove"), "secondary"));
       button.ariaLabel = translate("remove_named", { name: name.textContent });
-      const question = () => translate("remove_member_confirm", { name: name.textContent });
-      onClick(button, () => confirm(question()) && messenger.removeMember(chat, user).then(render));
+      const question = translate("remove_member_confirm", { name: name.textContent });
+      bind(button, () => messenger.removeMember(chat, user).then(render), question);
       return row;
     });
     $("ul", dialog).replaceChildren(...rows);
@@ -85,15 +91,15 @@ export async function showMembers(messenger, chat) {
     form.hidden = !(renderChoices(messenger, form, members) && canEdit);
     $("#confirm-members").hidden = !info.needsReview;
     $("#cancel-links").hidden = !(canEdit && info.links.length);
-    onClick($("#cancel-links"), () => messenger.cancelLinks(chat).then(render));
+    bind($("#cancel-links"), () => messenger.cancelLinks(chat).then(render), CANCEL_LINKS_QUESTION);
     // If the members have changed meanwhile, the confirmation fails and the dialog shows the new ones.
-    onClick($("#confirm-members"), async () => {
+    bind($("#confirm-members"), async () => {
       await messenger.confirmMembers(chat, info).finally(render);
       dialog.close();
     });
     $(".close", dialog).focus();
   };
-  onSubmit(form, async () => {
+  bind(form, async () => {
     if (!chosenUsers(form).length) throw failure("no_members");
     await messenger.addMembers(chat, chosenUsers(form)).then(render);
   });

@@ -2,16 +2,19 @@
 
 import { renderStatusLabel } from "../../chat-view.js";
 import { createElement } from "../../dom.js";
+import { failure, isStorageFull } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { visiblePart } from "../formats.js";
 
-// The icon and label of each state of an outgoing message. The keys select the colors in chat.css.
+// The color in chat.css, the icon and the label of each state of an outgoing message.
 const STATUSES = {
-  SENDING: ["…", translate("status_sending")],
-  WAITING: ["◷", translate("status_offline")],
-  SENT: ["✓", translate("status_sent")],
-  DELIVERED: ["✓✓", translate("status_delivered")],
-  FAILED: ["✗", translate("status_failed")],
+  sending: ["SENDING", "…", translate("status_sending")],
+  offline: ["WAITING", "◷", translate("status_offline")],
+  postponed: ["WAITING", "◷", translate("status_postponed")],
+  sent: ["SENT", "✓", translate("status_sent")],
+  delivered: ["DELIVERED", "✓✓", translate("status_delivered")],
+  unknown: ["FAILED", "?", translate("status_unknown")],
+  failed: ["FAILED", "✗", translate("status_failed")],
 };
 const NOTICES = {
   added: translate("notice_added"),
@@ -136,9 +139,20 @@ export function messageText({ text, file, call, isOwn, isDeleted }) {
   return file.name === "photo.jpg" ? translate("photo") : file.name || translate("unnamed_file");
 }
 
-export function renderStatus({ node }, { state }) {
-  const key = state === "waiting" && node ? "SENDING" : state.toUpperCase();
-  return renderStatusLabel(key, ...STATUSES[key]);
+// Returns the `status` of a message, which is a key of `STATUSES`, and the `error` that explains it.
+// The status of a waiting message follows from the connection.
+export function describeDelivery(messenger, { chat, state, error }) {
+  if (state !== "waiting") return { status: error?.code === "unconfirmed" ? "unknown" : state, error };
+  if (messenger.account.isRemoved) return { status: "failed" };
+  const delay = messenger.delays.get(chat);
+  // The usual sentence would ask the user to send the message again.
+  if (delay) return { status: "postponed", error: isStorageFull(delay) ? failure("waits_for_space") : delay };
+  if (messenger.node) return { status: "sending" };
+  return { status: messenger.error && !messenger.error.isRetryable ? "postponed" : "offline" };
+}
+
+export function renderStatus(messenger, message) {
+  return renderStatusLabel(...STATUSES[describeDelivery(messenger, message).status]);
 }
 
 // Formats a time in milliseconds as minutes and seconds.

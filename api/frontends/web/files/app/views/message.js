@@ -1,13 +1,14 @@
 // The list item of one message, file, call or notice.
 
+import { bindAction } from "../../actions.js";
 import { formatClock } from "../../chat-view.js";
-import { $, createElement, runAction } from "../../dom.js";
+import { $, createElement } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { renderDeleteButton, renderQuote, renderReactions, renderReplyActions } from "../../reply-view.js";
 import { findAddresses } from "../formats.js";
 import { mediaType } from "../media.js";
-import { authorLabel, messageText, paint, renderIcon, renderNotice, renderStatus } from "./labels.js";
+import { authorLabel, describeDelivery, messageText, paint, renderIcon, renderNotice, renderStatus } from "./labels.js";
 
 const SIZE_UNITS = ["byte", "kilobyte", "megabyte", "gigabyte"];
 // The messages of one sender are joined if they are at most this far apart.
@@ -104,13 +105,15 @@ export class MessageView {
     const isNamed = chat.group && !message.isOwn && !isJoined(previous, message);
     this.#author.className = message.removedBy ? "removed-device" : isNamed ? "author" : "visually-hidden";
     show(paint(this.#author.firstChild, messenger, message.sender), authorLabel(messenger, message));
-    this.#menuButton.hidden = chat.status !== "active" || Boolean(message.call || message.isDeleted);
-    const content = [message.isDeleted, message.call, Boolean(message.download)].join();
+    const canWrite = messenger.history.canWrite(chat);
+    this.#menuButton.hidden = !canWrite || Boolean(message.call || message.isDeleted);
+    const content = [message.isDeleted, message.call, message.isExpected, Boolean(message.download)].join();
     if (content !== this.#rendered.content) this.#renderContent(message);
     // Rendering the footer again would take the keyboard focus from its button.
-    const isWaitingOffline = message.state === "waiting" && !messenger.node;
-    if (message !== old || isWaitingOffline !== this.#rendered.isWaitingOffline) this.#renderFooter(message);
-    this.#rendered = { content, isWaitingOffline };
+    const { status, error } = describeDelivery(messenger, message);
+    const footer = [status, error?.code, canWrite].join();
+    if (message !== old || footer !== this.#rendered.footer) this.#renderFooter(message, error, canWrite);
+    this.#rendered = { content, footer };
   }
 
   forgetQuote(deletedId) {
@@ -139,9 +142,8 @@ export class MessageView {
       (emoji) => messenger.react(chat, this.#message, emoji),
       () => reply(message),
     );
-    const askToDelete = () =>
-      confirm(translate("delete_message_confirm")) && messenger.deleteMessage(chat, this.#message);
-    if (message.isOwn) this.#actions.append(renderDeleteButton(askToDelete));
+    const remove = () => messenger.deleteMessage(chat, this.#message);
+    if (message.isOwn) this.#actions.append(renderDeleteButton(remove, translate("delete_message_confirm")));
     this.#actions.onclick = () => this.#toggleActions();
     this.element.append(this.#actions);
     onResize();
@@ -163,8 +165,8 @@ export class MessageView {
     if (file && !download) this.#showFile(message).catch(() => {});
   }
 
-  #renderFooter(message) {
-    const [{ messenger, chat }, { at, state, error, download, file }] = [this.#context, message];
+  #renderFooter(message, error, canWrite) {
+    const [{ messenger, chat }, { at, state, download, file, isExpected }] = [this.#context, message];
     const note = createElement("small", `${formatClock(at)} `, "time");
     note.append(state ? renderStatus(messenger, message) : "", createElement("span", "", "progress"));
     const byEmoji = Map.groupBy(
@@ -177,23 +179,27 @@ export class MessageView {
     const errorNote = createElement("small", error && errorMessage(error), "error");
     errorNote.hidden = !error;
     this.#footer.replaceChildren(renderReactions(reactions) ?? "", note, errorNote);
-    const addButton = (label, action, className = "") => {
+    if (isExpected) this.#footer.append(createElement("small", translate("file_expected")));
+    if (messenger.account.isRemoved) return;
+    const addButton = (label, action, className = "", question = undefined) => {
       const button = this.#footer.appendChild(createElement("button", label, `secondary ${className}`));
-      button.onclick = () => {
+      const run = () => {
         this.element.parentElement.focus();
-        runAction(button, action, (error) => alert(errorMessage(error)));
+        return action();
       };
+      bindAction(button, run, { question });
     };
     if (download) addButton(translate("download"), () => messenger.download(chat, message), "download");
-    else if (state === "failed") addButton(translate("resend"), () => messenger.resend(chat, message));
-    else if (state === "waiting" && file) addButton(translate("cancel"), () => messenger.deleteMessage(chat, message));
+    else if (state === "failed" && canWrite) addButton(translate("resend"), () => messenger.resend(chat, message));
+    else if (state === "waiting" && file)
+      addButton(translate("cancel"), () => messenger.deleteMessage(chat, message), "", translate("cancel_file_confirm"));
   }
 
   // The quote is this device's copy of the earlier message, so a sender cannot make one up.
   async #showQuote(id) {
     const { messenger, chat, onResize } = this.#context;
     const target = await messenger.history.find(chat, id);
-    const quote = renderQuote(target && !target.isDeleted ? messageText(target) : undefined);
+    const quote = renderQuote(target && !target.isDeleted && !target.isHidden ? messageText(target) : undefined);
     if (target?.sender)
       quote.prepend(paint(createElement("b", authorLabel(messenger, target)), messenger, target.sender));
     if (!this.#message.isDeleted) this.#bubble.prepend(quote);

@@ -5,7 +5,7 @@ import { translate } from "../../i18n.js";
 import { cleanName, parseLink } from "../formats.js";
 import { readPhrase } from "../messenger.js";
 import { discoverRelay } from "../session.js";
-import { onSubmit, showScreen } from "./forms.js";
+import { bind, showScreen } from "./forms.js";
 import { withLabels } from "./labels.js";
 
 // Returns a text about the group that a link names.
@@ -46,7 +46,7 @@ export async function welcome(messenger) {
   $("#invitation").oninput = render;
   await readHash();
   const result = await new Promise((resolve) => {
-    onSubmit($("#register"), async () => {
+    bind($("#register"), async () => {
       const { invite, join } = await render();
       const admission = { invite, join: invite || !allowsGuests ? undefined : join };
       await messenger.createUser($("#first-name").value, admission).catch(async (error) => {
@@ -56,7 +56,7 @@ export async function welcome(messenger) {
       });
       resolve({ join });
     });
-    onSubmit($("#sign-in"), async () => {
+    bind($("#sign-in"), async () => {
       const phrase = await readPhrase($("#phrase-input").value);
       await messenger.signIn(phrase);
       resolve({ phrase });
