@@ -77,8 +77,8 @@ fn interop_web_messenger_survives_node_failure() {
     assert_eq!(run_script("node", "web_messenger.js", &[&cluster], &ca_file), "passed");
 }
 
-/// Runs a part of `web_family.js` on a node that requires invitations and allows guests.
-fn run_family_test(part: &str) {
+/// Runs `test` with an invitation link to a node that requires invitations and allows guests.
+fn with_invitation(test: impl FnOnce(&str)) {
     let dir = tempfile::tempdir().unwrap();
     let push_network = ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", r#"["127.0.0.0/8"]"#);
     let mut dev = DevCluster::start_with_env(dir.path(), 1, &[push_network]);
@@ -92,8 +92,23 @@ fn run_family_test(part: &str) {
     admin("cluster set registration invite");
     admin("cluster set guests-per-user 5");
     let output = admin("devices invite --devices 300");
-    let link = output.lines().find(|line| line.contains("/invited/")).expect(&output);
-    assert_eq!(run_script("node", "web_family.js", &[part, link], Path::new("")), "passed");
+    test(output.lines().find(|line| line.contains("/invited/")).expect(&output));
+}
+
+/// Runs a part of `web_family.js`.
+fn run_family_test(part: &str) {
+    with_invitation(|link| {
+        assert_eq!(run_script("node", "web_family.js", &[part, link], Path::new("")), "passed");
+    });
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_messenger_shows_true_state_and_loses_nothing() {
+    with_invitation(|link| {
+        let report = run_script("node", "web_messenger_state.js", &[link], Path::new(""));
+        assert!(report.contains(" fail 0"), "{report}");
+    });
 }
 
 #[test]

@@ -542,7 +542,7 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await anna.root.locator("#call").waitFor({ state: "hidden" });
   await thief.root.context().close();
 
-  // A block applies to one device, so the test of blocking needs Anna to have only one.
+  // The relay applies a block only when a device is online, and the tablet stays offline.
   await anna.button("Anna").click();
   await anna.button(`Remove ${tabletId}`).click();
   await anna.enterPhrase(anna.phrase, "Remove");
