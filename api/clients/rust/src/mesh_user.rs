@@ -365,7 +365,8 @@ impl MeshUser {
         let SignInChallenge { text, challenge, .. } = parse(&body)?;
         self.client.verify_gateway_name(&text)?;
         let signature = STANDARD.encode(self.account_key.sign(text.as_bytes()).to_bytes());
-        let proof = to_json(&SignInRequest { public_key: public, challenge, signature });
+        let proof =
+            to_json(&SignInRequest { public_key: public, challenge, signature, node_id: None });
         let path = "/api/v1/mesh/auth/token";
         let response = self.client.call(Method::POST, path, Some(&proof), Duration::ZERO).await?;
         parse::<AccessToken>(&response).map(|response| ApiKey::from_text(&response.token))

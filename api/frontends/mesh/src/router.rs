@@ -119,7 +119,7 @@ impl HttpServices {
     /// Adds the routes for plans and payments.
     fn add_plan_routes(&self, routes: &mut Routes<'_>) {
         use accounts::allowlist_routes::*;
-        use billing::routes::*;
+        use billing::{order_routes::*, routes::*};
         use plans::routes::*;
 
         let Self { auth, shared, billing, .. } = self;
@@ -131,8 +131,8 @@ impl HttpServices {
             .add("mesh_plans", shared, auth.protect(routes!(remove_member)))
             .add("mesh_plans", shared, auth.protect(routes!(set_plan_owner)))
             .add("mesh_plans", billing, auth.protect(routes!(get_subscription)))
-            .add("mesh_billing", billing, auth.protect(routes!(create_order)))
-            .add("mesh_billing", billing, auth.protect(routes!(get_order)))
+            .add("mesh_billing", billing, auth.protect(routes!(list_own_orders, create_order)))
+            .add("mesh_billing", billing, auth.protect(routes!(get_order, cancel_order)))
             .add("mesh_webhook", billing, routes!(on_btcpay_webhook));
     }
 

@@ -156,7 +156,10 @@ fn exercise_messages(tour: &Tour, token: &str, gateway: &Gateway<'_>) {
 fn exercise_plan(tour: &Tour, member: &Account) {
     let Account { token, number } = &sign_in(tour, "Club", 3);
     let order = tour.call(token, "POST mesh/billing/invoices", json!({"plan": "team"}));
-    tour.get(token, &format!("GET mesh/billing/invoices/{}", field(&order, "order_id")));
+    for method in ["GET", "DELETE"] {
+        tour.get(token, &format!("{method} mesh/billing/invoices/{}", field(&order, "order_id")));
+    }
+    tour.get(token, "GET mesh/billing/invoices");
     let event = json!({"metadata": {"orderId": order["order_id"]}}).to_string();
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), event.as_bytes());
     tour.send("", "POST mesh/billing/webhook/btcpay", None, |request| {

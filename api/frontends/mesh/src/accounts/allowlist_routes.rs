@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{LinkedRadio, NodeIdRequest, NodeIdResponse},
@@ -42,10 +45,10 @@ pub(crate) async fn add_allowed_node(
     let node = parse_node_id("node_id", &node_id)?;
     let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
     let add = |txn: &mut Transaction<'_>| {
-        // A radio that is listed under its other number takes no second place in the plan.
-        let listed = ALLOWED_NODES.list(txn)?;
-        let number = radio.all().find(|number| listed.contains(number)).unwrap_or(node);
-        quota::allow_node(txn, &services.plans, number)
+        // A radio that is or was listed under its other number takes no second place in the plan.
+        let known = [ALLOWED_NODES.list(txn)?, quota::removed_nodes(txn)?].concat();
+        let number = known.into_iter().find(|known| radio.all().any(|number| number == *known));
+        quota::allow_node(txn, &services.plans, number.unwrap_or(node))
     };
     let confirmed = confirmed_links::filter(&services.cluster, &token.account, &[radio]).await?;
     match services.cluster.transact(&account_entity(&token.account), add).await? {
@@ -57,6 +60,8 @@ pub(crate) async fn add_allowed_node(
 }
 
 /// Removes a radio from the account's allowlist.
+///
+/// The account can add the same radio again, even after it has reached its limit of new radios.
 #[utoipa::path(
     delete, path = "/api/v1/mesh/account/nodes/{node_id}", tag = "Mesh",
     operation_id = "forget_radio",
@@ -72,9 +77,15 @@ pub(crate) async fn remove_allowed_node(
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
+    let has_format_3 = services.cluster.has_feature(Feature::Format3);
     let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         if radio.is_in(txn, &ALLOWED_NODES)? {
             radio.all().for_each(|it| quota::disallow_node(txn, it));
+            if has_format_3 {
+                // The record replaces the entry in the allowlist, which the quota has admitted.
+                txn.ignore_quota();
+                quota::record_removal(txn, node)?;
+            }
         }
         Ok(())
     };

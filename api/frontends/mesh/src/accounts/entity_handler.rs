@@ -59,7 +59,9 @@ fn handle_message(
             posts::submission::refund(txn, period_start_ms)
         }
         AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
-        AccountMessage::WithdrawTraffic => suspension::withdraw_traffic(txn),
+        AccountMessage::WithdrawTraffic => {
+            suspension::withdraw_traffic(txn, suspension::WITHDRAWAL_BATCH_SIZE)
+        }
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
         AccountMessage::PlanShared(grant) if !members::is_owner(txn, source)? => {
             // The account left while the plan was on its way, so it has not notified the owner.

@@ -8,11 +8,13 @@ use crate::{
     messages,
     model::{
         account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
+        account_orders::ORDERS_KEY,
         blocklist::BLOCKED_NODES,
         node::{NodeMessage, node_entity},
         node_set::ALLOWED_NODES,
         origin::ORIGIN_KEY,
         radio_keys::AcceptedKeysRow,
+        suspension,
     },
     plans::{self, grants::PLAN_EXPIRY_TIMER},
     posts, push, webhooks,
@@ -23,6 +25,9 @@ pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of blocked, linked and own nodes that fit in one transaction with a batch of
 /// messages.
 const MAX_NODES_BESIDE_SWEEP: usize = 25;
+/// Number of destinations from which the deletion itself withdraws traffic, in 30 operations. Later
+/// transactions handle the other destinations.
+const DESTINATIONS_BESIDE_SWEEP: usize = 10;
 
 /// Marks a challenge as used. Returns `false` if it was used before.
 pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Result<bool, TxnError> {
@@ -91,8 +96,8 @@ pub(crate) fn allocate_packet_ids(
     Ok(ids)
 }
 
-/// Deletes the account and all of its data. The sweep removes plan members and messages. A
-/// suspension stays.
+/// Deletes the account and all of its data, and withdraws its waiting messages and its posts. The
+/// sweep removes plan members and messages. A suspension stays.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     delete_rows(txn, true)
 }
@@ -120,12 +125,15 @@ pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.delete(push::RETRY_KEY);
     txn.delete(posts::submission::RECENT_POSTS_KEY);
+    txn.delete(ORDERS_KEY);
+    txn.delete(plans::quota::REMOVED_NODES_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
     // Delete everything except two values: the quota usage, and the sequence number of the last
     // message change. If the user signs in again, the new account continues with these values.
     let AccountRow { last_change_seq, usage, .. } = account;
     let deleted_seq = last_change_seq;
     txn.put("", &AccountRow { last_change_seq, deleted_seq, usage, ..AccountRow::default() });
+    suspension::withdraw_traffic(txn, DESTINATIONS_BESIDE_SWEEP)?;
     if has_long_lists || !may_sweep {
         messages::deletion::schedule_sweep(txn, Duration::ZERO);
         return Ok(());

@@ -63,6 +63,8 @@ pub(crate) async fn get_account(
 }
 
 /// Deletes the account with all its data, including its plan, and revokes its tokens.
+///
+/// The account's waiting messages are not sent, and its posts are removed from their channels.
 #[utoipa::path(
     delete, path = "/api/v1/mesh/account", tag = "Mesh", operation_id = "leave_mesh",
     responses((status = 200, description = "The account was deleted", body = Success)),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{RawQuery, State};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signature, VerifyingKey};
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::api::{AccessToken, SignInChallenge, SignInRequest};
 use heliograph_server::{ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter, RequestBody};
 use tokio::time::Instant;
@@ -15,8 +15,11 @@ use crate::{
     auth::{TOKEN_TTL_SECS, TokenAuthenticator, revocation},
     cluster::ClusterClient,
     codes,
-    model::account::account_entity,
-    request::{BodyProblems, decode_base64, invalid_field, parse_key},
+    model::{
+        account::{AccountRow, DELETED_ACCOUNT, account_entity},
+        node::{node_entity, read_owner},
+    },
+    request::{BodyProblems, decode_base64, invalid_field, parse_key, parse_node_id},
 };
 
 /// Rate limit for sign-in attempts from one IP address. The burst is large because many users, such
@@ -118,7 +121,8 @@ pub(crate) async fn create_token(
     body: RequestBody,
 ) -> Result<Json<AccessToken>, Problem> {
     service.check_sign_in_rate(&client)?;
-    let SignInRequest { public_key, challenge, signature } = body.json().await?;
+    let SignInRequest { public_key, challenge, signature, node_id } = body.json().await?;
+    let former_number = node_id.map(|id| parse_node_id("node_id", &id)).transpose()?;
     let key = parse_key("public_key", &public_key)?;
     let account_name = URL_SAFE_NO_PAD.encode(key);
     let verifying_key = VerifyingKey::from_bytes(&key)
@@ -142,8 +146,22 @@ pub(crate) async fn create_token(
     if !entities.transact(&account, entities.new_idempotency_key(), deadline, consume).await? {
         return Err(codes::SIGNATURE_INVALID.into());
     }
-    let last_deletion = entities.read(&account, deadline, revocation::last_deletion).await?;
+    let read = |txn: &mut Transaction<'_>| {
+        let has_node = txn.get::<AccountRow>("")?.is_some_and(|account| account.node.is_some());
+        Ok::<_, TxnError>((revocation::last_deletion(txn)?, has_node))
+    };
+    let (last_deletion, has_node) = entities.read(&account, deadline, read).await?;
+    let is_deleted = match former_number {
+        _ if has_node => false,
+        // The number of a deleted account stays reserved for much longer than its tombstone. An
+        // account that a restore has lost leaves neither.
+        Some(number) if last_deletion == 0 => {
+            let owner = entities.read(&node_entity(number), deadline, read_owner).await?;
+            owner.as_deref() == Some(DELETED_ACCOUNT)
+        }
+        _ => last_deletion > 0,
+    };
     let token =
         service.auth.issuer()?.issue(&account_name, last_deletion, service.cluster.now_ms());
-    Ok(Json(AccessToken { token, expires_in: TOKEN_TTL_SECS, account: account_name }))
+    Ok(Json(AccessToken { token, expires_in: TOKEN_TTL_SECS, account: account_name, is_deleted }))
 }

@@ -3,7 +3,8 @@
 //! An **order** is an entity that records a plan and its configured price. BTCPay creates an
 //! invoice for it and sends a webhook when the invoice changes. The webhook only triggers a new
 //! fetch of the invoice, and `order_status::classify_invoice` decides from that data. A paid order
-//! grants its plan exactly once.
+//! grants its plan exactly once. The account lists its orders, and records which of them the
+//! customer has canceled (`order_routes`).
 //!
 //! Each invoice holds an encrypted copy of its order (`order_copy`). After a restore, the cluster
 //! reads all invoices (`invoice_scan`) and recreates the orders that it has lost.
@@ -11,6 +12,7 @@
 mod btcpay;
 mod invoice_scan;
 mod order_copy;
+pub(crate) mod order_routes;
 mod order_status;
 mod reconcile;
 pub(crate) mod routes;

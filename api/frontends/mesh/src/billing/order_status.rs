@@ -176,7 +176,7 @@ pub(crate) fn delete_unpaid(
     _: &[Bytes],
 ) -> Result<(), TxnError> {
     let order = txn.get::<OrderRow>("")?;
-    if order.is_some_and(|order| order.status == OrderStatus::Closed && !order.is_listed) {
+    if order.is_some_and(|order| order.is_abandoned()) {
         txn.delete("");
     }
     Ok(())

@@ -1,17 +1,16 @@
-//! HTTP handlers for subscriptions and orders, and for the billing server's webhook.
+//! The billing service, and the HTTP handlers for subscriptions, for the billing server's webhook
+//! and for operators.
 
 use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::{EntityId, Transaction, TxnError};
 use heliograph_mesh_wire::api::{
-    CreatedOrder, Order, OrderInfo, OrderList, OrderRequest, OrderStatus, OrderSummary, PlanInfo,
-    PlanSubscription, Success, SuspendedPlan,
+    OrderInfo, OrderList, OrderStatus, OrderSummary, PlanInfo, PlanSubscription, Success,
+    SuspendedPlan,
 };
-use heliograph_server::{
-    IdempotencyHeader, Json, Path, Problem, Query, Rate, RateLimiter, RequestBody,
-};
-use http::{HeaderMap, StatusCode};
+use heliograph_server::{Json, Problem, Query, Rate, RateLimiter, RequestBody};
+use http::HeaderMap;
 use serde::Deserialize;
 use tokio::{sync::Semaphore, time::Instant};
 use utoipa::ToSchema;
@@ -32,10 +31,10 @@ use crate::{
     },
     network_count,
     nodes::confirmed_links,
-    plan_catalog::{Plan, PlanCatalog},
-    plans::{self, quota::MAX_GRANT_MONTHS},
+    plan_catalog::PlanCatalog,
+    plans,
     radio_numbers::{self, RadioNumbers},
-    request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
+    request::{ADMIN_PAGE_SIZE, PageParams},
     webhooks,
 };
 
@@ -92,7 +91,7 @@ impl BillingService {
     /// Returns the order's BTCPay invoice, and creates the invoice if none exists. Looks for an
     /// existing invoice first, because an earlier request may have created one even though its
     /// response was lost.
-    async fn ensure_invoice(
+    pub(super) async fn ensure_invoice(
         &self,
         btcpay: &BtcPayClient,
         (id, entity): (&str, &EntityId),
@@ -154,7 +153,7 @@ impl BillingService {
     /// Checks that the client's network may place `order`. A retry of an existing order passes.
     ///
     /// An order is counted a moment after it is stored, so concurrent orders can exceed the limit.
-    async fn check_order_limit(&self, order: &EntityId) -> Result<(), Problem> {
+    pub(super) async fn check_order_limit(&self, order: &EntityId) -> Result<(), Problem> {
         let network = network_count::network_of(self.cluster.entities.default_owner()?);
         let count = |txn: &mut Transaction<'_>| network_count::get(txn, network);
         let count = self.cluster.large().read(&open_orders_entity(), count).await?;
@@ -222,90 +221,6 @@ pub(crate) async fn get_subscription(
         shared_nodes,
         confirmed_nodes,
     }))
-}
-
-/// Orders a plan.
-///
-/// A retry with the same `Idempotency-Key` returns the same order.
-#[utoipa::path(
-    post, path = "/api/v1/mesh/billing/invoices", tag = "Mesh", operation_id = "order_plan",
-    params(IdempotencyHeader),
-    request_body = OrderRequest,
-    responses(
-        (status = 201, description = "The new order", body = CreatedOrder),
-        BodyProblems, codes::NOT_FOUND, codes::BILLING_UNAVAILABLE, codes::INVALID_HEADER,
-        codes::TOO_MANY_ORDERS,
-    ),
-)]
-pub(crate) async fn create_order(
-    State(service): State<Arc<BillingService>>,
-    Extension(token): Extension<VerifiedToken>,
-    idempotency: IdempotencyHeader,
-    body: RequestBody,
-) -> Result<(StatusCode, Json<CreatedOrder>), Problem> {
-    let btcpay = service.btcpay()?;
-    let OrderRequest { plan, months } = body.json().await?;
-    let price = service.plans.by_name(&plan).and_then(Plan::price).ok_or_else(|| {
-        invalid_field("plan", "unknown_value", "must be the name of a plan that has a price")
-    })?;
-    let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));
-    let amount = amount.ok_or_else(|| {
-        invalid_field("months", "out_of_range", format!("must be 1 to {MAX_GRANT_MONTHS}"))
-    })?;
-    let idempotency_key = idempotency.key(&token.account, &service.cluster.entities)?;
-    // The order id must be impossible to guess, because it gives access to the order's checkout
-    // URL.
-    let name = format!("order {}", hex::encode(idempotency_key.0));
-    let id = hex::encode(service.cluster.entities.derive_idempotency_key(&token.account, &name)?.0);
-    let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
-    service.check_order_limit(&entity).await?;
-    let new_order = OrderRow {
-        account: token.account,
-        plan,
-        months,
-        amount,
-        currency: btcpay.config.currency.clone(),
-        invoice: None,
-        status: OrderStatus::Open,
-        is_overpaid: false,
-        is_listed: true,
-        created_at_ms: 0,
-    };
-    let create = |txn: &mut Transaction<'_>| order_status::create_order(txn, &new_order);
-    let order = service.cluster.transact_once(&entity, idempotency_key, create).await?;
-    let (_, checkout) = match order.invoice {
-        Some(invoice) => invoice,
-        None => service.ensure_invoice(btcpay, (&id, &entity), &order).await?,
-    };
-    let (amount, currency) = (order.amount.to_string(), order.currency);
-    Ok((StatusCode::CREATED, Json(CreatedOrder { order_id: id, checkout, amount, currency })))
-}
-
-/// Returns the status of an order.
-///
-/// If the order is open, the server first asks the billing server for payments, unless it is busy.
-#[utoipa::path(
-    get, path = "/api/v1/mesh/billing/invoices/{order_id}", tag = "Mesh",
-    operation_id = "ask_order",
-    params(("order_id", description = "The id of the order")),
-    responses((status = 200, description = "The order", body = Order), codes::NOT_FOUND),
-)]
-pub(crate) async fn get_order(
-    State(service): State<Arc<BillingService>>,
-    Extension(token): Extension<VerifiedToken>,
-    Path(id): Path<String>,
-) -> Result<Json<Order>, Problem> {
-    let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
-    let stored = service.cluster.get::<OrderRow>(&entity).await?;
-    let stored = stored.filter(|order| order.account == token.account).ok_or(codes::NOT_FOUND)?;
-    let mut status = stored.status;
-    if status == OrderStatus::Open
-        && let Ok(_permit) = service.poll_permits.try_acquire()
-    {
-        status = service.sync_order(&id, &entity).await.unwrap_or(status);
-    }
-    let summary = OrderSummary { state: status, ..order_summary(id, &stored) };
-    Ok(Json(Order { summary, checkout: stored.invoice.map(|(_, checkout_url)| checkout_url) }))
 }
 
 /// Receives a notification from the operator's BTCPay server.
@@ -398,7 +313,7 @@ pub(crate) async fn list_orders(
     Ok(Json(OrderList { orders, next }))
 }
 
-fn order_summary(order_id: String, order: &OrderRow) -> OrderSummary {
+pub(super) fn order_summary(order_id: String, order: &OrderRow) -> OrderSummary {
     OrderSummary {
         order_id,
         plan: order.plan.clone(),

@@ -43,6 +43,13 @@ pub(crate) struct OrderRow {
 }
 impl_row!(OrderRow, Client);
 
+impl OrderRow {
+    /// Returns `true` if the order was not paid, and the cluster no longer polls for a payment.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.status == OrderStatus::Closed && !self.is_listed
+    }
+}
+
 /// An internal message that updates the list of open orders, whose payment status the cluster
 /// polls. An order sends `true` to add itself to the list, and `false` to remove itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

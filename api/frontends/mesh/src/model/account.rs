@@ -166,7 +166,7 @@ pub(crate) enum AccountMessage {
     PacketIdAdded(String, u32),
     /// Disables the webhook with this id, because its network has too many enabled webhooks.
     DisableWebhook(String),
-    /// Withdraws the next batch of a suspended account's waiting messages and posts.
+    /// Withdraws the next batch of a suspended or deleted account's waiting messages and posts.
     WithdrawTraffic,
 }
 impl_row!(AccountMessage, Message);

@@ -1,6 +1,8 @@
 //! The stored posts of a channel that is open to web users, and the internal messages that update
 //! them.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::entities::{EntityId, EntityKind, ShardTime, Shifted, impl_row};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
@@ -10,6 +12,8 @@ use crate::channel_catalog::ChannelNumber;
 
 /// Entity kind of channels. The entity key is the channel number as 8 hexadecimal digits.
 pub(crate) const CHANNEL_KIND: EntityKind = EntityKind(50);
+/// Retention time of a post. Channel traffic is conversation, and its authors expect no archive.
+pub(crate) const POST_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Returns the entity id of a channel.
 pub(crate) fn channel_entity(ChannelNumber(number): ChannelNumber) -> EntityId {
@@ -62,6 +66,13 @@ pub(crate) struct PostRow {
 }
 impl_row!(PostRow, Client);
 
+impl PostRow {
+    /// Returns `true` if the row only tells readers that the post was deleted with its author.
+    pub(crate) fn is_erased(&self) -> bool {
+        self.state == MessageState::Failed && self.text.0.is_empty()
+    }
+}
+
 /// Holds the sequence number of a post. Its row key is `i/{post id}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PostSeqRow(pub(crate) u64);
@@ -95,7 +106,8 @@ pub(crate) enum ChannelMessage {
     Transmitted(PostId),
     /// The time for transmitting the post has passed, or its author was suspended.
     Timeout(PostId),
-    /// The post has been stored for the maximum time.
+    /// The post has been stored for the maximum time. If the author's account sends this message
+    /// instead of a timer, that account was deleted.
     Expire(PostId),
     /// The gateway with this node number can transmit on the channel.
     GatewayJoined(u32),

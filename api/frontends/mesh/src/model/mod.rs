@@ -6,6 +6,7 @@
 //! module are written to storage, so their encoding must not change.
 
 pub(crate) mod account;
+pub(crate) mod account_orders;
 pub(crate) mod amount;
 pub(crate) mod audience;
 pub(crate) mod blocklist;

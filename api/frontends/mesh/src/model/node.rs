@@ -364,7 +364,7 @@ pub(crate) enum NodeMessage {
     Linked(String),
     /// The account with this name has removed the radio from its allowlist.
     Unlinked(String),
-    /// An operator has suspended the account with this name, so its waiting messages fail.
+    /// The account with this name was suspended or deleted, so its waiting messages fail.
     SenderSuspended(String),
     /// Forgets the deleted account that owned this node number. A timer sends this message.
     ExpireFormerOwner,

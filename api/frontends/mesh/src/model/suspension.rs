@@ -1,8 +1,9 @@
-//! The suspension of an account by an operator, and the withdrawal of the account's traffic.
+//! The suspension of an account by an operator, and the withdrawal of the traffic of a suspended or
+//! deleted account.
 //!
 //! The suspension has its own row, which the deletion of the account leaves in place. The account
-//! also keeps a row for each destination at which its traffic may still wait. Its messages cannot
-//! serve that purpose, because a deleted account has none, although their delivery continues.
+//! also keeps a row for each destination at which its traffic may still wait, and for each post
+//! that a channel may still show.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    account::AccountMessage,
-    channel::{ChannelMessage, PostId, channel_entity},
+    account::{AccountMessage, AccountRow},
+    channel::{ChannelMessage, POST_TTL, PostId, channel_entity},
     node::{NodeMessage, node_entity},
 };
 use crate::channel_catalog::ChannelNumber;
@@ -23,7 +24,7 @@ pub(crate) const INDEX_PREFIX: &str = "suspended/";
 /// Time for which a destination is remembered. It exceeds the 24 hours after which a message fails.
 const DESTINATION_TTL: Duration = Duration::from_secs(25 * 60 * 60);
 /// Number of destinations that one transaction handles. Each takes 3 of its 1,000 operations.
-const WITHDRAWAL_BATCH_SIZE: usize = 200;
+pub(crate) const WITHDRAWAL_BATCH_SIZE: usize = 200;
 
 /// The time at which the account was suspended, in milliseconds since the Unix epoch.
 #[derive(Serialize, Deserialize)]
@@ -31,6 +32,8 @@ struct SuspensionRow(u64);
 impl_row!(SuspensionRow, Operator);
 
 /// A place at which the account's traffic may wait for transmission. Its row key starts with `d/`.
+///
+/// A post has a second row, whose key starts with `d0/`, for as long as its channel stores it.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Destination {
     /// The radio with this node number.
@@ -52,12 +55,18 @@ pub(crate) fn is_suspended(txn: &mut Transaction<'_>) -> Result<bool, TxnError> 
 
 /// Records that the account has passed traffic to `destination`.
 pub(crate) fn record_destination(txn: &mut Transaction<'_>, destination: Destination) {
-    let key = match destination {
-        Destination::Radio(number) => format!("d/{number:08x}"),
-        Destination::Post(_, id) => format!("d/{id}"),
+    let mut record = |key: String, ttl| {
+        txn.put(&key, &destination);
+        txn.set_timer(&key, ttl, &AccountMessage::ExpireRow(key.clone()));
     };
-    txn.put(&key, &destination);
-    txn.set_timer(&key, DESTINATION_TTL, &AccountMessage::ExpireRow(key.clone()));
+    match destination {
+        Destination::Radio(number) => record(format!("d/{number:08x}"), DESTINATION_TTL),
+        Destination::Post(_, id) => {
+            record(format!("d/{id}"), DESTINATION_TTL);
+            // The channel's retention time starts later, when the post arrives there.
+            record(format!("d0/{id}"), POST_TTL + DESTINATION_TTL);
+        }
+    }
 }
 
 /// Suspends the account or lifts its suspension. Returns `true` if it was suspended before.
@@ -71,7 +80,7 @@ pub(crate) fn set_suspended(
         let now_ms = txn.date()?.wall_ms();
         txn.put(SUSPENSION_KEY, &SuspensionRow(now_ms));
         txn.index(index_key);
-        withdraw_traffic(txn)?;
+        withdraw_traffic(txn, WITHDRAWAL_BATCH_SIZE)?;
     } else if was_suspended && !should_suspend {
         txn.delete(SUSPENSION_KEY);
         txn.unindex(index_key);
@@ -79,26 +88,33 @@ pub(crate) fn set_suspended(
     Ok(was_suspended)
 }
 
-/// Fails the waiting traffic of a suspended account at the next batch of destinations. Messages
-/// between two entities stay in order, so the request cannot overtake that traffic.
-pub(crate) fn withdraw_traffic(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    if !is_suspended(txn)? {
+/// Fails the waiting traffic of a suspended or deleted account at the next `limit` destinations.
+/// Also erases a deleted account's posts. Messages between two entities stay in order, so the
+/// request cannot overtake that traffic.
+pub(crate) fn withdraw_traffic(txn: &mut Transaction<'_>, limit: usize) -> Result<(), TxnError> {
+    // Only an account with a node can send, so traffic without a node is that of a deleted account.
+    let is_deleted = txn.get::<AccountRow>("")?.is_none_or(|account| account.node.is_none());
+    if !is_deleted && !is_suspended(txn)? {
         return Ok(());
     }
     let suspended = NodeMessage::SenderSuspended(txn.entity().key.as_str().to_owned());
-    let batch = txn.scan::<Destination>("d/", "d0", WITHDRAWAL_BATCH_SIZE)?;
+    let batch = txn.scan::<Destination>("d/", if is_deleted { "d1" } else { "d0" }, limit)?;
     for (key, destination) in &batch {
         match *destination {
             Destination::Radio(number) => txn.send_to_entity(&node_entity(number), &suspended),
             Destination::Post(channel, id) => {
-                let channel = channel_entity(ChannelNumber(channel));
-                txn.send_to_entity(&channel, &ChannelMessage::Timeout(id));
+                let request = if is_deleted {
+                    ChannelMessage::Expire(id)
+                } else {
+                    ChannelMessage::Timeout(id)
+                };
+                txn.send_to_entity(&channel_entity(ChannelNumber(channel)), &request);
             }
         }
         txn.delete(key);
         txn.cancel_timer(key);
     }
-    if batch.len() == WITHDRAWAL_BATCH_SIZE {
+    if batch.len() == limit {
         txn.set_timer(SUSPENSION_KEY, Duration::ZERO, &AccountMessage::WithdrawTraffic);
     }
     Ok(())

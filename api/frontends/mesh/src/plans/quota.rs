@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -24,6 +24,20 @@ use crate::{
 const MAX_ALLOWED_NODES: u32 = 200;
 /// Maximum number of months of a plan that an operator can grant, or a user can order, at one time.
 pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
+
+/// Key of the account's [`RemovedNodesRow`].
+pub(crate) const REMOVED_NODES_KEY: &str = "removed-nodes";
+
+/// The radios that an account has removed from its allowlist in one billing period. The account
+/// could already reach them in that period, so adding them again does not count toward its limit.
+#[derive(Serialize, Deserialize)]
+struct RemovedNodesRow {
+    /// See [`QuotaUsage::period_start_ms`].
+    period_start_ms: u64,
+    /// The node numbers, oldest first. There are at most [`MAX_ALLOWED_NODES`].
+    numbers: Vec<u32>,
+}
+impl_row!(RemovedNodesRow, Client);
 
 /// The reason why an account's plan does not allow a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,10 +149,11 @@ pub(crate) fn allow_node(
     let unshared = AccountRow { shared_grant: None, ..account.clone() };
     let max = plans.for_account(&unshared, now).and_then(|plan| plan.nodes).unwrap_or(0);
     let mut usage = current_usage(&account, now);
-    let has_capacity = usage.nodes_added < usage.scaled_limit(max)
+    let is_returning = removed_nodes(txn)?.contains(&node);
+    let has_capacity = (is_returning || usage.nodes_added < usage.scaled_limit(max))
         && ALLOWED_NODES.insert(txn, node, max.min(MAX_ALLOWED_NODES) as usize)?;
     if has_capacity {
-        usage.nodes_added += 1;
+        usage.nodes_added += u32::from(!is_returning);
         account.usage = usage;
         txn.put("", &account);
         txn.send_to_entity(&node_entity(node), &linked);
@@ -156,6 +171,29 @@ pub(crate) fn disallow_node(txn: &mut Transaction<'_>, node: u32) {
     ALLOWED_NODES.remove(txn, node);
     let unlinked = NodeMessage::Unlinked(txn.entity().key.as_str().to_owned());
     txn.send_to_entity(&node_entity(node), &unlinked);
+}
+
+/// Returns the radios that the account has removed in the current billing period.
+pub(crate) fn removed_nodes(txn: &mut Transaction<'_>) -> Result<Vec<u32>, TxnError> {
+    Ok(load_removed_nodes(txn)?.numbers)
+}
+
+/// Lets the account add `node` again in the current billing period. This needs `Feature::Format3`.
+pub(crate) fn record_removal(txn: &mut Transaction<'_>, node: u32) -> Result<(), TxnError> {
+    let mut row = load_removed_nodes(txn)?;
+    row.numbers.retain(|other| *other != node);
+    row.numbers.push(node);
+    row.numbers.drain(..row.numbers.len().saturating_sub(MAX_ALLOWED_NODES as usize));
+    txn.put(REMOVED_NODES_KEY, &row);
+    Ok(())
+}
+
+fn load_removed_nodes(txn: &mut Transaction<'_>) -> Result<RemovedNodesRow, TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    let QuotaUsage { period_start_ms, .. } = current_usage(&account, txn.date()?.confirmed_ms());
+    let row = txn.get::<RemovedNodesRow>(REMOVED_NODES_KEY)?;
+    let row = row.filter(|row| row.period_start_ms == period_start_ms);
+    Ok(row.unwrap_or(RemovedNodesRow { period_start_ms, numbers: Vec::new() }))
 }
 
 /// Refunds up to `messages` messages to the current period at an operator's request.
@@ -328,6 +366,26 @@ mod tests {
         let later = PlanGrant { period_ms: (now + 1, now + MONTH_MS), ..grant };
         share(&mut alice, Some(&later));
         assert!(matches!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(_))));
+    }
+
+    #[test]
+    fn removed_node_returns_for_free_only_in_the_period_of_its_removal() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        alice.transact(|txn| grant_plan(txn, "guardian", 2)).unwrap();
+        let allow_then_remove = |alice: &mut TestEntity, node| {
+            let body = |txn: &mut Transaction<'_>| {
+                let is_added = allow_node(txn, &plans(), node)?;
+                if is_added {
+                    disallow_node(txn, node);
+                    record_removal(txn, node)?;
+                }
+                Ok::<_, TxnError>(is_added)
+            };
+            alice.transact(body).unwrap().0
+        };
+        assert_eq!([7, 8, 7].map(|node| allow_then_remove(&mut alice, node)), [true, false, true]);
+        alice.now_ms += MONTH_MS;
+        assert_eq!([8, 7, 8].map(|node| allow_then_remove(&mut alice, node)), [true, false, true]);
     }
 
     #[test]

@@ -92,7 +92,7 @@ pub(crate) async fn list_channels(State(services): State<Arc<Services>>) -> Json
     Json(ChannelList { channels: open_channels(&services).map(describe).collect() })
 }
 
-/// Lists the posts of a channel that were added or updated.
+/// Lists the posts of a channel that were added, updated or removed.
 ///
 /// The relay keeps up to 500 posts per channel, for at most 7 days.
 #[utoipa::path(
@@ -119,7 +119,9 @@ pub(crate) async fn list_posts(
         let read = |txn: &mut Transaction<'_>| {
             Ok::<_, TxnError>((timeline::list_changes(txn, after)?, txn.epoch()?.0))
         };
-        let ((mut posts, last_seq), epoch) = cluster.read(&entity, read).await?;
+        let ((changes, last_seq), epoch) = cluster.read(&entity, read).await?;
+        let (erased, mut posts): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(PostRow::is_erased);
         after = last_seq;
         if !posts.is_empty() {
             let mut reader = load_reader(&services, &token).await?;
@@ -128,6 +130,7 @@ pub(crate) async fn list_posts(
             posts.retain(|post| reader.can_see(post));
         }
         let is_done = !posts.is_empty()
+            || !erased.is_empty()
             || tokio::select! {
                 () = watch.changed() => false,
                 result = poll.finished() => result.map(|()| true)?,
@@ -135,6 +138,7 @@ pub(crate) async fn list_posts(
         if is_done {
             return Ok(Json(ChannelPosts {
                 posts: posts.into_iter().map(view).collect(),
+                removed: erased.iter().map(|post| post.id.to_string()).collect(),
                 after,
                 epoch,
             }));

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     model::{
-        account::{AccountMessage, account_entity},
+        account::{ACCOUNT_KIND, AccountMessage, account_entity},
         channel::{
-            CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText,
-            WebPost,
+            CHANNEL_KIND, ChannelMessage, ChannelRow, POST_TTL, PostId, PostRow, PostSeqRow,
+            PostText, WebPost,
         },
         gateway::{GatewayMessage, TransmitJob, gateway_entity},
         message::{PacketContent, Reply},
@@ -31,8 +31,6 @@ use crate::{
 /// Number of changes after which a post is deleted. This also limits the number of stored posts per
 /// epoch. All of them fit in one response of about 200 KB.
 const MAX_POSTS: u64 = 500;
-/// Retention time of a post. Channel traffic is conversation, and its authors expect no archive.
-const POST_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Time that gateways have for transmitting a post. A later post would be out of context.
 const TRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of gateways that transmit a post, which bounds the size of one transaction.
@@ -223,7 +221,9 @@ fn update(
     id: PostId,
     change: impl FnOnce(&mut Transaction<'_>, &mut PostRow),
 ) -> Result<(), TxnError> {
-    let Some((seq, mut post)) = find(txn, id)? else { return Ok(()) };
+    let Some((seq, mut post)) = find(txn, id)?.filter(|(_, post)| !post.is_erased()) else {
+        return Ok(());
+    };
     let previous_state = post.state;
     change(txn, &mut post);
     if post.state == previous_state {
@@ -268,6 +268,15 @@ fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), 
                 post.state = MessageState::Failed;
             }
         })?,
+        ChannelMessage::Expire(id) if message.from.kind == ACCOUNT_KIND => {
+            update(txn, id, |txn, post| {
+                // A refund would create the deleted account's row again.
+                post.charge = None;
+                stop_transmitting(txn, post);
+                (post.name, post.text) = (String::new(), PostText(String::new()));
+                post.state = MessageState::Failed;
+            })?;
+        }
         ChannelMessage::Expire(id) => {
             if let Some((seq, post)) = find(txn, id)? {
                 remove(txn, seq, post);

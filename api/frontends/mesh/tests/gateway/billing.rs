@@ -1,6 +1,9 @@
 //! Tests for buying plans through a fake BTCPay server.
 //!
-//! The fake server can drop responses. It also sends duplicate, late, reordered and false webhooks.
+//! The fake server can be slow, fail, hang and drop responses. It also sends duplicate, late,
+//! reordered and false webhooks.
+
+mod account_orders;
 
 use std::{
     net::SocketAddr,
@@ -28,7 +31,7 @@ use crate::{
     restore::{new_entities, restored},
     support::{
         MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, skip_time,
-        spawn_http_server,
+        spawn_async_http_server,
     },
 };
 
@@ -41,6 +44,10 @@ struct FakeStore {
     /// Number of responses to drop after the invoice has been created.
     responses_to_drop: usize,
     is_down: bool,
+    /// Time between handling a request and responding to it.
+    delay: Duration,
+    /// Number of requests that the server has handled.
+    requests: usize,
     /// Whether a node has requested a page of all invoices.
     was_listed: bool,
     /// The status with which the server responds to every request, as it does for a wrong URL.
@@ -57,9 +64,17 @@ struct FakeBtcPay {
 
 impl FakeBtcPay {
     async fn start() -> Self {
-        let store = Arc::default();
+        let store = Arc::<Mutex<FakeStore>>::default();
         let shared = Arc::clone(&store);
-        let address = spawn_http_server(move |request| handle_request(&shared, &request)).await;
+        let respond = move |request: Request<Bytes>| {
+            let response = handle_request(&shared, &request);
+            let delay = shared.lock().unwrap().delay;
+            async move {
+                tokio::time::sleep(delay).await;
+                response
+            }
+        };
+        let address = spawn_async_http_server(respond).await;
         Self { address, store }
     }
 
@@ -104,6 +119,7 @@ fn handle_request(
     assert_eq!(request.uri().path(), "/api/v1/stores/store/invoices");
     assert_eq!(request.headers()["authorization"], "token key");
     let mut store = store.lock().unwrap();
+    store.requests += 1;
     if store.is_down {
         return Err("away".into());
     }
@@ -170,7 +186,8 @@ async fn start_node(server: &FakeBtcPay, cluster: &ClusterServices) -> (MeshTest
         api_key: "key".to_owned().into(),
         webhook_secrets: vec!["the next one".to_owned().into(), SECRET.to_owned().into()],
     };
-    let plans = vec![plan("free", 0, None), plan("wanderer", 50, Some("4.99"))];
+    let guardian = Plan { nodes: Some(1), ..plan("guardian", 500, Some("9.99")) };
+    let plans = vec![plan("free", 0, None), plan("wanderer", 50, Some("4.99")), guardian];
     let config = MeshConfig { plans, billing: Some(billing), ..MeshConfig::new(free_addr()) };
     let node = MeshTestNode::start_with(cluster, config);
     let user = TestUser::sign_in(node.client_addr, 1).await;

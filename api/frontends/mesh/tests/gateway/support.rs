@@ -165,6 +165,15 @@ pub struct TestUser {
 
 impl TestUser {
     pub async fn sign_in(addr: SocketAddr, secret: u8) -> Self {
+        Self::sign_in_as(addr, secret, None).await.0
+    }
+
+    /// Signs in as a client that knows its account by `node_id`. Also returns the response.
+    pub async fn sign_in_as(
+        addr: SocketAddr,
+        secret: u8,
+        node_id: Option<NodeNum>,
+    ) -> (Self, Value) {
         let key = SigningKey::from_bytes(&[secret; 32]);
         let public = STANDARD.encode(key.verifying_key().as_bytes());
         let mut user = Self { addr, token: String::new() };
@@ -177,6 +186,7 @@ impl TestUser {
             "public_key": public,
             "challenge": challenge["challenge"],
             "signature": STANDARD.encode(signature.to_bytes()),
+            "node_id": node_id,
         });
         let (status, response) = user.request("POST", "auth/token", proof.clone()).await;
         assert_eq!(status, 200, "{response}");
@@ -186,7 +196,7 @@ impl TestUser {
             "a sign-in challenge should work only once"
         );
         user.token = response["token"].as_str().unwrap().to_owned();
-        user
+        (user, response)
     }
 
     /// Creates an API request that has the user's token.
@@ -300,6 +310,15 @@ pub async fn spawn_http_server<F>(handler: F) -> SocketAddr
 where
     F: Fn(http::Request<Bytes>) -> Result<Response<Full<Bytes>>, String> + Clone + Send + 'static,
 {
+    spawn_async_http_server(move |request| std::future::ready(handler(request))).await
+}
+
+/// Like [`spawn_http_server`], with a handler that can delay its response.
+pub async fn spawn_async_http_server<F, R>(handler: F) -> SocketAddr
+where
+    F: Fn(http::Request<Bytes>) -> R + Clone + Send + 'static,
+    R: Future<Output = Result<Response<Full<Bytes>>, String>> + Send + 'static,
+{
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -310,7 +329,7 @@ where
                 async move {
                     let (parts, body) = request.into_parts();
                     let body = body.collect().await.unwrap().to_bytes();
-                    handler(http::Request::from_parts(parts, body))
+                    handler(http::Request::from_parts(parts, body)).await
                 }
             });
             let http = hyper::server::conn::http1::Builder::new();

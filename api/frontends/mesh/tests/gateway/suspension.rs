@@ -1,4 +1,4 @@
-//! Tests for the suspension of accounts by an operator.
+//! Tests for the suspension and the deletion of accounts, which both withdraw their traffic.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh::{ChannelConfig, MeshConfig, WebAccess};
@@ -82,6 +82,53 @@ async fn suspension_withdraws_waiting_traffic_and_rejects_new_traffic_until_it_i
     assert_eq!(node.admin_delete(&format!("suspensions/{}", mallory.number)).await.0, 200);
     assert_eq!(node.admin_get("suspensions").await, json!({ "accounts": [] }));
     assert_eq!(mallory.user.request("POST", "messages", message).await.0, 202);
+}
+
+#[tokio::test]
+async fn deleting_the_account_withdraws_its_waiting_traffic() {
+    let (node, _gateway) = start().await;
+    let alice = TestSender::register(node.client_addr, 1).await;
+    queue_traffic(&node, &alice).await;
+    assert_eq!(alice.user.request("DELETE", "account", Value::Null).await.0, 200);
+    wait_for_queue(&node, 0).await;
+}
+
+#[tokio::test]
+async fn deleting_the_account_removes_its_posts_even_after_a_suspension() {
+    let (node, mut gateway) = start().await;
+    let alice = TestSender::register(node.client_addr, 1).await;
+    let bob = TestUser::sign_in(node.client_addr, 2).await;
+    eventually("the channel has a gateway", TEST_TIMEOUT, async || {
+        alice.user.request("POST", POSTS, json!({ "text": "hello" })).await.0 == 202
+    })
+    .await;
+    for _ in ["node info", "post"] {
+        gateway.next_packet_from(alice.number).await;
+    }
+    let (_, page) = bob.request("GET", &format!("{POSTS}?wait=50"), Value::Null).await;
+    assert_eq!(page["posts"][0]["text"], "hello", "{page}");
+
+    suspend(&node, alice.number).await;
+    assert_eq!(alice.user.request("DELETE", "account", Value::Null).await.0, 200);
+    let changes = format!("{POSTS}?after={}&wait=5", page["after"]);
+    let (_, changes) = bob.request("GET", &changes, Value::Null).await;
+    assert_eq!(changes["removed"], json!([page["posts"][0]["post_id"]]), "{changes}");
+    assert_eq!(bob.request("GET", POSTS, Value::Null).await.1["posts"], json!([]));
+}
+
+#[tokio::test]
+async fn sign_in_reports_a_deleted_account_but_not_a_lost_one() {
+    let (node, _gateway) = start().await;
+    let alice = TestSender::register(node.client_addr, 1).await;
+    let is_deleted = async |secret, node_id| {
+        TestUser::sign_in_as(node.client_addr, secret, node_id).await.1["is_deleted"].take()
+    };
+    assert_eq!(is_deleted(1, Some(alice.number)).await, false);
+    assert_eq!(is_deleted(2, Some(NodeNum(0x1234))).await, false, "a restore has lost it");
+    assert_eq!(alice.user.request("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!(is_deleted(1, None).await, true);
+    // Account 2 has no tombstone, like an account that was deleted more than 2 days ago.
+    assert_eq!(is_deleted(2, Some(alice.number)).await, true);
 }
 
 #[tokio::test]

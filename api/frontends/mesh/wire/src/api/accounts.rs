@@ -41,6 +41,10 @@ pub struct SignInRequest {
     pub challenge: String,
     /// The Ed25519 signature of the challenge's `text` field, in Base64.
     pub signature: String,
+    /// The id of the account's virtual node, if the client knows it. It affects only `is_deleted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<NodeNum>)]
+    pub node_id: Option<String>,
 }
 
 /// An access token for an account.
@@ -53,6 +57,10 @@ pub struct AccessToken {
     pub expires_in: u64,
     /// The account's name.
     pub account: String,
+    /// Whether the account was deleted and has no new virtual node. The relay knows this for 2 days
+    /// after the deletion, or for a year if the request has the account's `node_id`.
+    #[serde(default)]
+    pub is_deleted: bool,
 }
 
 /// An account and its virtual node. The node's fields are null until the account creates the node.

@@ -170,6 +170,24 @@ pub struct Order {
     /// The URL of the payment page, or null if the order has no invoice yet.
     #[schema(required)]
     pub checkout: Option<String>,
+    /// When the order was placed, in Unix seconds.
+    #[serde(default)]
+    pub created: u64,
+    /// Whether the customer has canceled the order. Its state is then `over`, unless a payment
+    /// arrives.
+    #[serde(default)]
+    pub is_canceled: bool,
+    /// Whether the state may be outdated, because this request should have asked the billing server
+    /// for payments, but could not.
+    #[serde(default)]
+    pub check_failed: bool,
+}
+
+/// The orders of an account.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AccountOrders {
+    /// The orders, newest first.
+    pub orders: Vec<Order>,
 }
 
 /// The payment status of an order: `open` (not paid yet), `paid`, `over` (ended without a payment)
@@ -182,7 +200,8 @@ pub enum OrderStatus {
     Open,
     /// The order is paid, and the ordered plan was granted to the account.
     Paid,
-    /// The order ended without a payment: it expired, or the operator canceled it.
+    /// The order ended without a payment: it expired, or the operator or the customer canceled
+    /// it.
     #[serde(rename = "over")]
     Closed,
     /// The payment was partial, late, unconfirmed or wrong. An operator must review it.

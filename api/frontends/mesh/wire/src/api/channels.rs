@@ -57,6 +57,9 @@ pub struct ChannelPost {
 pub struct ChannelPosts {
     /// The posts, in the order in which they changed.
     pub posts: Vec<ChannelPost>,
+    /// The ids of the posts that were deleted with their authors' accounts. Stop showing them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
     /// The cursor to pass as `after` in the next request.
     pub after: u64,
     /// A number that changes when the relay has lost data, for example in a restore from a backup.
