@@ -25,6 +25,8 @@ mod optional_protocols;
 mod past_clients;
 #[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod past_formats;
+#[cfg(feature = "mesh")]
+mod radio_page_interop;
 mod security;
 mod storage;
 mod support;

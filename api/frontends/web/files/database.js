@@ -9,13 +9,16 @@ const withPrefix = (prefix) => IDBKeyRange.bound(prefix, `${prefix}\uffff`);
 
 export class Database {
   #name;
+  #version;
   #connection;
   #hasConnected = false;
   // The `{ id, onReplaced, isStored }` of this page, if it has claimed the database.
   #owner;
 
-  constructor(name) {
+  // A page refuses a database whose `version` is higher than its own.
+  constructor(name, version = 1) {
     this.#name = name;
+    this.#version = version;
   }
 
   // Makes this page the only one that can write. When another page claims the database, each write
@@ -67,6 +70,15 @@ export class Database {
     if (storesOwner) this.#owner.isStored = true;
   }
 
+  // Deletes all state values and messages, and stores `values`, in one atomic transaction.
+  async replaceAll(values) {
+    await this.#transact("readwrite", (state, messages) => {
+      state.clear();
+      messages.clear();
+      for (const [key, value] of Object.entries(values)) state.put(value, key);
+    });
+  }
+
   deleteDatabase() {
     indexedDB.deleteDatabase(this.#name);
   }
@@ -81,8 +93,9 @@ export class Database {
 
   #connect() {
     return new Promise((resolve, reject) => {
-      const request = indexedDB.open(this.#name, 1);
-      request.onupgradeneeded = () => {
+      const request = indexedDB.open(this.#name, this.#version);
+      request.onupgradeneeded = ({ oldVersion }) => {
+        if (oldVersion > 0) return;
         // The browser has deleted the data that this page has in memory.
         if (this.#hasConnected) {
           request.transaction.abort();

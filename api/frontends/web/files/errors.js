@@ -77,6 +77,10 @@ const MESSAGES_BY_CODE = [
   ]],
   // The radio page.
   [translate("reason_suspended"), ["account_suspended"]],
+  [translate("account_deleted"), ["account_deleted"]],
+  [translate("reason_own_key_changed"), ["own_key_changed"]],
+  [translate("error_foreign_key"), ["foreign_node_key"]],
+  [translate("error_location"), ["no_location"]],
   [translate("reason_plan_required"), ["plan_required", "api_plan_required", "consent_missing"]],
   [translate("reason_quota_exceeded"), ["quota_exceeded"]],
   [translate("reason_not_in_plan"), ["node_not_allowed"]],
@@ -105,7 +109,7 @@ const MESSAGES_BY_CODE = [
     "timestamp_missing", "forbidden", "not_attached", "already_authenticated", "too_many_attached_devices",
     "range_not_satisfiable", "invalid_record", "recovery_invalid", "too_many_recovery_codes",
     "webhook_signature_invalid", "invalid_argument", "already_receiving", "download_in_progress", "store_too_new",
-    "module_missing",
+    "module_missing", "VersionError",
   ]],
 ];
 

@@ -113,7 +113,8 @@ const MESSAGING_ASSETS: &[Asset] = assets! {
     "messages/" from "../files/messages/":
     "style.css" "main.js" "account.js" "mailbox.js" "weather.js" "replies.js" "map.js"
     "chat-list.js" "channels.js" "plan.js" "radio-crypto.js" "relay-client.js" "format.js"
-    "store.js" "contact.js" "radio-keys.js" "chat.js"
+    "store.js" "contact.js" "radio-keys.js" "chat.js" "clock.js" "coalesce.js" "compose.js"
+    "orders.js" "stored-account.js"
 };
 
 /// The assets that a node serves.

@@ -1,16 +1,16 @@
 // The channels that the operator has opened: their list, their posts and the form to post. Posts
 // are public, so the browser does not store them.
 
-import { followMessages, formatTime, renderChatRow, replaceChatRows, submitOnEnter } from "../chat-view.js";
+import { followMessages, formatTime, renderChatRow, replaceChatRows } from "../chat-view.js";
 import { $, createElement } from "../dom.js";
+import { errorMessage } from "../errors.js";
 import { translate } from "../i18n.js";
+import { initCompose } from "./compose.js";
 import { reasonMessage, renderStatus } from "./format.js";
 import { RelayClient } from "./relay-client.js";
 import { Thread } from "./replies.js";
 
 const HASH_PREFIX = "#channel/";
-// Maximum length of a post, including the name that the relay puts before the text.
-const MAX_TEXT_BYTES = 200;
 // Maximum time that the relay holds a long poll open.
 const LONG_POLL_SECONDS = 50;
 // Time to wait after a failed request.
@@ -20,7 +20,6 @@ const POLL_PAUSE_MS = 1000;
 // The relay keeps the same number of posts.
 const MAX_VISIBLE_POSTS = 500;
 
-const byteLength = (text) => new TextEncoder().encode(text).length;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const encodedId = ({ channel_id }) => encodeURIComponent(channel_id);
 
@@ -54,15 +53,13 @@ function renderPost(post, isOwn, thread) {
 
 function describeError(error) {
   if (error.code === "channel_busy") return translate("channel_busy", { time: formatTime(Date.now() + error.waitMs) });
-  if (error.code === "channel_offline") return translate("channel_offline");
-  if (error.code === "rate_limited") return translate("error_rate_limited");
   if (error.code === "node_not_allowed") return translate("channel_not_in_plan");
-  return error.status < 500 ? reasonMessage(error.code) : translate("error_unavailable");
+  return error.code === "validation_failed" ? reasonMessage(error.code) : errorMessage(error);
 }
 
 export function initChannels(mailbox) {
   const [view, list, form] = [$("#channel"), $("#channel .message-list"), $("#compose-post")];
-  const [input, sendButton, errorText] = [$("textarea", form), $("button", form), $("#post-error")];
+  const [input, errorText] = [$("textarea", form), $("#post-error")];
   const statusText = $("#channel-status");
   const items = new Map();
   // The posts of the open channel by id, including the reactions, which have no item.
@@ -74,25 +71,48 @@ export function initChannels(mailbox) {
   // The post that was submitted last. Sending it again after an error reuses its idempotency key.
   let submitted;
   // A separate client, whose long poll can be canceled without affecting the mailbox.
-  const poller = new RelayClient(mailbox.relay.nodes, mailbox.relay.key);
+  const poller = new RelayClient(mailbox.relay.nodes, mailbox.account);
 
   const scrolling = followMessages(list);
 
-  const postText = () => input.value.trim().replace(/\s*\n\s*/g, " ");
-  const updateByteCounter = () => {
-    const length = byteLength(postText());
-    const limit = MAX_TEXT_BYTES - byteLength(`${mailbox.account.name} [web]: `);
-    $("output", form).textContent = length ? `${length} / ${limit}` : "";
-    input.ariaInvalid = String(length > limit);
-    sendButton.disabled = !length || length > limit || input.readOnly;
+  const post = async (text) => {
+    const channel = current;
+    // The user may open another channel while the request is in flight.
+    const isStillOpen = () => current?.channel_id === channel.channel_id;
+    if (submitted?.text !== text) submitted = { text, key: crypto.randomUUID() };
+    errorText.textContent = "";
+    input.readOnly = true;
+    try {
+      await mailbox.relay.request("POST", `channels/${encodedId(channel)}/posts`, { text }, 0, submitted.key);
+      submitted = undefined;
+      drafts.delete(channel.channel_id);
+      if (isStillOpen()) input.value = "";
+      scrolling.jump();
+    } catch (error) {
+      if (isStillOpen()) errorText.textContent = describeError(error);
+    }
+    input.readOnly = false;
+    mailbox.refreshPlan();
   };
+  const updateByteCounter = initCompose(form, {
+    readText: () => input.value.trim().replace(/\s*\n\s*/g, " "),
+    senderName: () => mailbox.account.name,
+    send: post,
+  });
   const removeItem = (id) => {
     items.get(id)?.remove();
     items.delete(id);
   };
-  const showPosts = (posts) => {
-    const changed = posts.map(toMessage).sort((a, b) => a.at - b.at);
+  const showPosts = ({ posts, removed = [] }) => {
+    for (const id of removed) {
+      removeItem(id);
+      known.delete(id);
+    }
+    // Any other post may quote a removed post.
+    const changed = [...(removed.length ? known.values() : []), ...posts.map(toMessage)].sort((a, b) => a.at - b.at);
     for (const post of changed) known.set(post.post_id, post);
+    // The relay refunds a post that has failed.
+    if (posts.some(({ state }) => state === "FAILED")) mailbox.refreshPlan();
     const thread = new Thread([...known.values()]);
     const related = changed.flatMap((post) => thread.related(post)).filter(({ post_id }) => items.has(post_id));
     for (const post of new Set([...changed, ...related])) {
@@ -121,7 +141,7 @@ export function initChannels(mailbox) {
         const page = await poller.request("GET", path, undefined, 1000 * wait);
         if (current !== channel) return;
         statusText.textContent = "";
-        showPosts(page.posts);
+        showPosts(page);
         [after, pauseMs] = [page.after, POLL_PAUSE_MS];
       } catch {
         if (current === channel && !signal.aborted) statusText.textContent = translate("channel_load_failed");
@@ -161,30 +181,6 @@ export function initChannels(mailbox) {
     }
   };
 
-  input.oninput = updateByteCounter;
-  submitOnEnter(input);
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    if (sendButton.disabled) return;
-    const [channel, text] = [current, postText()];
-    // The user may open another channel while the request is in flight.
-    const isStillOpen = () => current?.channel_id === channel.channel_id;
-    if (submitted?.text !== text) submitted = { text, key: crypto.randomUUID() };
-    errorText.textContent = "";
-    input.readOnly = sendButton.disabled = true;
-    try {
-      await mailbox.relay.request("POST", `channels/${encodedId(channel)}/posts`, { text }, 0, submitted.key);
-      submitted = undefined;
-      drafts.delete(channel.channel_id);
-      if (isStillOpen()) input.value = "";
-      scrolling.jump();
-      mailbox.refresh().catch(() => {});
-    } catch (error) {
-      if (isStillOpen()) errorText.textContent = describeError(error);
-    }
-    input.readOnly = false;
-    updateByteCounter();
-  };
   addEventListener("hashchange", render);
   loadChannels();
 }

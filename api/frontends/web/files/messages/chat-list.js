@@ -2,15 +2,14 @@
 
 import { renderChatRow, replaceChatRows } from "../chat-view.js";
 import { $ } from "../dom.js";
+import { errorMessage } from "../errors.js";
 import { translate } from "../i18n.js";
 import { renderStatus, formatLastHeard, reasonMessage } from "./format.js";
 import { previewText } from "./replies.js";
-import { OWN_KEY_CHANGED, SUSPENDED } from "./mailbox.js";
+import { SUSPENDED } from "./mailbox.js";
 
 // Interval between reloads of the list.
 const POLL_INTERVAL_MS = 60_000;
-// The search field is hidden for shorter lists.
-const MIN_RADIOS_FOR_SEARCH = 8;
 // Radios beyond this limit can be found by searching.
 const MAX_VISIBLE_RADIOS = 100;
 // Pause in typing after which the relay searches the radios that the app has not loaded.
@@ -32,6 +31,12 @@ export function initChatList(mailbox) {
   const [searchInput, list] = [$("#search"), $("#radios")];
   const { title } = document;
   let [found, searchTimer] = [[], undefined];
+  // Apps show a node id with or without its "!".
+  const readQuery = () =>
+    searchInput.value
+      .trim()
+      .toLowerCase()
+      .replace(/^(?=[0-9a-f]{8}$)/, "!");
   const render = () => {
     const radios = new Map([...found, ...mailbox.nodes].map((radio) => [radio.node_id, radio]));
     // The list of radios can be older than the news of a radio's new id.
@@ -46,9 +51,9 @@ export function initChatList(mailbox) {
       if (!(lastMessages.get(node_id)?.at > at)) lastMessages.set(node_id, message);
       if (mailbox.isUnread(message)) unread.add(node_id);
     }
-    const query = searchInput.value.trim().toLowerCase();
-    // A user can link an unlisted radio by its id, and then enter its key.
-    const { plan, nodes = [], shared_nodes = [] } = mailbox.plan ?? {};
+    const query = readQuery();
+    // A user can open an unlisted radio by its id, and then enter its key.
+    const { nodes = [], shared_nodes = [] } = mailbox.plan ?? {};
     [...nodes, ...shared_nodes, ...(query.match(/^![0-9a-f]{8}$/) ?? [])].forEach(addUnlisted);
     const matchesQuery = ({ long_name, short_name, node_id }) =>
       [long_name, short_name, node_id].some((name) => name.toLowerCase().includes(query));
@@ -57,26 +62,23 @@ export function initChatList(mailbox) {
     matches.sort((a, b) => lastMessageTime(b) - lastMessageTime(a) || (b.last_heard ?? 0) - (a.last_heard ?? 0));
     const toRow = (radio) => renderRow(radio, lastMessages.get(radio.node_id), unread.has(radio.node_id));
     replaceChatRows(list, matches.slice(0, MAX_VISIBLE_RADIOS).map(toRow));
-    searchInput.hidden = radios.size < MIN_RADIOS_FOR_SEARCH && !plan?.nodes;
-    $("#no-radios").hidden = radios.size > 0;
+    $("#no-radios").hidden = radios.size > 0 || !mailbox.hasAllRadios;
     $("#no-chat-selected").hidden = !radios.size || location.hash !== "";
     document.title = unread.size ? `(${unread.size}) ${title}` : title;
   };
   const renderConnectionStatus = () => {
     const { lastError } = mailbox;
-    const describe = ({ code, message }) =>
-      [OWN_KEY_CHANGED, SUSPENDED].includes(code) ? reasonMessage(code) : message;
     const onlineStatus = mailbox.isSuspended ? reasonMessage(SUSPENDED) : "";
     $("#connection-status").textContent = !lastError
       ? onlineStatus
       : lastError.isFinal
-        ? describe(lastError)
+        ? errorMessage(lastError)
         : translate("offline");
   };
   const search = async () => {
-    const query = searchInput.value.trim().toLowerCase();
+    const query = readQuery();
     const radios = query ? await mailbox.searchRadios(query).catch(() => []) : [];
-    if (query !== searchInput.value.trim().toLowerCase()) return;
+    if (query !== readQuery()) return;
     found = radios.filter(({ long_name }) => long_name);
     render();
   };
@@ -86,10 +88,10 @@ export function initChatList(mailbox) {
     if (!mailbox.hasAllRadios) searchTimer = setTimeout(search, SEARCH_DELAY_MS);
   };
   for (const type of ["nodes", "messages", "deleted", "renumbered", "seen"]) mailbox.addEventListener(type, render);
-  for (const type of ["connection", "plan"]) mailbox.addEventListener(type, renderConnectionStatus);
+  for (const type of ["connection", "nodes"]) mailbox.addEventListener(type, renderConnectionStatus);
   addEventListener("hashchange", render);
-  setInterval(() => {
-    if (!document.hidden) mailbox.refresh().catch(() => {});
-  }, POLL_INTERVAL_MS);
+  const refreshIfVisible = () => document.hidden || mailbox.refresh().catch(() => {});
+  setInterval(refreshIfVisible, POLL_INTERVAL_MS);
+  document.addEventListener("visibilitychange", refreshIfVisible);
   render();
 }

@@ -1,16 +1,17 @@
 // The chat view: the messages exchanged with one radio, and the compose form.
 
-import { focusChat, followMessages, formatTime, submitOnEnter } from "../chat-view.js";
-import { $, runAction, createElement } from "../dom.js";
+import { bindAction } from "../actions.js";
+import { focusChat, followMessages, formatTime } from "../chat-view.js";
+import { $, createElement } from "../dom.js";
+import { errorMessage, failure } from "../errors.js";
 import { translate } from "../i18n.js";
 import { renderDeleteButton } from "../reply-view.js";
+import { initCompose } from "./compose.js";
 import { PENDING_STATES } from "./mailbox.js";
 import { Thread, displayText, initReplies } from "./replies.js";
 import { chooseKey } from "./radio-keys.js";
 import { renderStatus, reasonMessage, formatLastHeard, statusLabel, formatDistanceAndBearing } from "./format.js";
 
-// Maximum text length that fits in one radio packet, with headers and encryption overhead.
-const MAX_TEXT_BYTES = 200;
 // Older messages remain stored but are not shown.
 const MAX_VISIBLE_MESSAGES = 200;
 // The failure reason of a message to a radio that never responded.
@@ -38,7 +39,7 @@ function renderMessage(mailbox, message, thread, replies) {
       const reactions = thread.badges(message).filter(({ state }) => !PENDING_STATES.includes(state));
       for (const deleted of [...reactions, message]) await mailbox.delete(deleted);
     };
-    history.append(renderDeleteButton(deleteWithReactions));
+    history.append(renderDeleteButton(deleteWithReactions, translate("delete_radio_message_confirm")));
   }
   note.append(formatTime(at), " ");
   if (isOutgoing) note.append(renderStatus(message));
@@ -50,23 +51,22 @@ function renderMessage(mailbox, message, thread, replies) {
     item.append(createElement("small", `${explanation} ${translate("delivery_waiting_hint")}`, "waiting-note"));
   } else if (is_late) item.append(createElement("small", translate("delivery_delayed")));
   if (is_refunded) item.append(createElement("small", translate("delivery_refunded"), "refund-note"));
-  if (state === "FAILED" && text) {
+  if (!isOutgoing || !text || mailbox.wasResent(message)) return item;
+  if (state === "FAILED") {
     const resendButton = createElement("button", translate("resend"), "secondary");
-    resendButton.onclick = async () => {
+    bindAction(resendButton, async () => {
       const needsKey = KEY_FAILURES.includes(reason) && mailbox.hasNewKey(message.node_id);
-      if (!needsKey || (await chooseKey(mailbox, message.node_id))) mailbox.resend(message);
-    };
+      if (!needsKey || (await chooseKey(mailbox, message.node_id))) await mailbox.resend(message);
+    });
     item.append(resendButton);
   }
   // A radio that does not respond may ignore packets that came over the internet, so offer to send
   // the text unencrypted.
   const isUnanswered = is_waiting_for_radio || reason === NO_ACKNOWLEDGEMENT;
   const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
-  if (isUnanswered && text && !message.isClear && radio?.takes_texts) {
+  if (isUnanswered && !message.isClear && radio?.takes_texts) {
     const plaintextButton = createElement("button", translate("unencrypted_resend"), "secondary");
-    // The radio shows plaintext in another chat, where the text cannot be a reply or a reaction.
-    const plaintext = { node_id: message.node_id, text, isClear: true };
-    plaintextButton.onclick = () => confirm(translate("unencrypted_warning")) && mailbox.resend(plaintext);
+    bindAction(plaintextButton, () => mailbox.resend(message, true), { question: translate("unencrypted_warning") });
     item.append(plaintextButton);
   }
   return item;
@@ -101,16 +101,20 @@ export function initChat(mailbox) {
 
   const scrolling = followMessages(list);
 
-  const updateByteCounter = () => {
-    const byteLength = (text) => new TextEncoder().encode(text).length;
-    const length = byteLength(input.value.trim());
-    // The relay prefixes an unencrypted message with the sender's name, which counts toward the
-    // limit.
-    const limit = MAX_TEXT_BYTES - (isPlaintext ? byteLength(`${mailbox.account.name} [web]: `) : 0);
-    $("output", form).textContent = length ? `${length} / ${limit}` : "";
-    input.ariaInvalid = String(length > limit);
-    $(":scope > button", form).disabled = !length || length > limit;
-  };
+  const updateByteCounter = initCompose(form, {
+    readText: () => input.value.trim(),
+    senderName: () => isPlaintext && mailbox.account.name,
+    // This does not wait for the database, so the user can send the next message at once.
+    send(text) {
+      mailbox.enqueue(nodeId, text, isPlaintext, replies.take()).catch((error) => {
+        input.value ||= text;
+        updateByteCounter();
+        alert(errorMessage(error));
+      });
+      input.value = "";
+      input.focus();
+    },
+  });
   const renderRadio = () => {
     const radio = mailbox.radio(nodeId);
     const details = [formatLastHeard(radio), radio.hops > 0 && translate("hops", { count: radio.hops })];
@@ -146,12 +150,8 @@ export function initChat(mailbox) {
         : translate("show_distance");
   };
   // Binds an action to a button in the chat menu. Errors appear in an alert.
-  const bindMenuAction = (button, action) => {
-    button.onclick = async () => {
-      await runAction(button, action, ({ message }) => alert(message));
-      renderRadio();
-    };
-  };
+  const bindMenuAction = (button, action, question) =>
+    bindAction(button, () => action().finally(renderRadio), { question });
   // The chat keeps working with the stored data if the request fails.
   const reloadRadio = () => mailbox.loadRadio(nodeId).catch(() => {});
   $("#show-keys").onclick = $("#new-key-notice button").onclick = () => {
@@ -160,21 +160,23 @@ export function initChat(mailbox) {
   };
   bindMenuAction(blockButton, () => mailbox.setBlocked(nodeId, !mailbox.blocked.has(nodeId)));
   bindMenuAction(plaintextButton, () => mailbox.setPlaintext(nodeId, !isPlaintext));
-  bindMenuAction(addToPlanButton, () => mailbox.setInPlan(nodeId, true));
-  bindMenuAction($("#delete-chat"), async () => {
-    if (!confirm(translate("delete_chat_confirm"))) return;
+  bindMenuAction(addToPlanButton, () => mailbox.setInPlan(nodeId, true), translate("plan_add_confirm"));
+  const deleteChat = async () => {
     await mailbox.deleteChat(nodeId);
     $("#chat-menu").open = false;
-  });
+  };
+  bindMenuAction($("#delete-chat"), deleteChat, translate("delete_chat_confirm"));
   bindMenuAction(distanceButton, async () => {
     const { coords } = await new Promise((resolve, reject) =>
-      navigator.geolocation.getCurrentPosition(resolve, reject),
+      navigator.geolocation.getCurrentPosition(resolve, (cause) => reject(failure("no_location", cause))),
     );
     userPosition = [coords.latitude, coords.longitude];
   });
   const showMessages = (messages) => {
     const thread = new Thread(mailbox.chatMessages(nodeId));
-    const related = messages.flatMap((message) => thread.related(message));
+    // The arrival of a resent copy removes the buttons of its original.
+    const resent = mailbox.chatMessages(nodeId).filter((message) => !message.isResent && mailbox.wasResent(message));
+    const related = [...messages.flatMap((message) => thread.related(message)), ...resent];
     for (const message of new Set([...messages, ...related.filter(({ message_id }) => items.has(message_id))])) {
       const existing = items.get(message.message_id);
       if (thread.isBadge(message)) {
@@ -211,16 +213,7 @@ export function initChat(mailbox) {
     scrolling.jump();
   };
 
-  input.oninput = updateByteCounter;
-  submitOnEnter(input);
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    if ($(":scope > button", form).disabled) return;
-    mailbox.enqueue(nodeId, input.value.trim(), isPlaintext, replies.take());
-    input.value = "";
-    updateByteCounter();
-    input.focus();
-  };
+  mailbox.addEventListener("plan", () => nodeId && renderRadio());
   mailbox.addEventListener("nodes", () => {
     if (!nodeId) return;
     renderRadio();

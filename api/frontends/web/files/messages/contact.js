@@ -1,11 +1,11 @@
 // The dialog with the user's Meshtastic contact link, with which a radio can write first.
 
-import { $, runAction } from "../dom.js";
+import { bindAction } from "../actions.js";
+import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
 
 export function initContactDialog({ relay }) {
   const [dialog, openButton, copyButton] = [$("#contact"), $("#open-contact"), $("#copy-contact")];
-  const showError = ({ message }) => alert(translate("error_generic", { reason: message }));
   const openDialog = async () => {
     // The link contains the user's name, which may have changed.
     const { contact_url } = await relay.request("GET", "account");
@@ -18,7 +18,7 @@ export function initContactDialog({ relay }) {
     await navigator.clipboard.writeText($("a", dialog).href);
     copyButton.textContent = translate("contact_copied");
   };
-  openButton.onclick = () => runAction(openButton, openDialog, showError);
-  copyButton.onclick = () => runAction(copyButton, copyLink, showError);
+  bindAction(openButton, openDialog);
+  bindAction(copyButton, copyLink);
   $(".close", dialog).onclick = () => dialog.close();
 }

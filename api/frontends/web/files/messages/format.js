@@ -1,7 +1,9 @@
 // Formats message statuses, failure reasons, times and distances for display.
 
 import { renderStatusLabel } from "../chat-view.js";
+import { errorMessage } from "../errors.js";
 import { translate } from "../i18n.js";
+import { relayNow } from "./clock.js";
 
 const language = document.documentElement.lang;
 const dateFormat = new Intl.DateTimeFormat(language, { dateStyle: "medium" });
@@ -26,32 +28,22 @@ const STATUSES = {
   RECEIVED: ["", translate("status_received")],
 };
 
-// Explanations for a failed or delayed message, by error code or failure reason.
+// Explanations for a failed or delayed message. A reason that is also an error code has its sentence
+// in errors.js, unless a message needs other words.
 const REASON_MESSAGES = {
   no_acknowledgement: translate("reason_no_response"),
   no_gateway: translate("reason_no_gateway"),
   key_unknown: translate("reason_key_unknown"),
   not_readable: translate("reason_decryption_failed"),
-  packet_id_in_use: translate("reason_packet_id_in_use"),
-  blocked: translate("reason_blocked"),
-  account_suspended: translate("reason_suspended"),
   unknown_node: translate("reason_unknown_radio"),
-  node_unknown: translate("reason_unknown_radio"),
-  node_rate_limited: translate("reason_radio_busy"),
-  node_queue_full: translate("reason_radio_busy"),
-  rate_limited: translate("reason_rate_limited"),
-  plan_required: translate("reason_plan_required"),
-  quota_exceeded: translate("reason_quota_exceeded"),
-  node_not_allowed: translate("reason_not_in_plan"),
   new_key: translate("reason_key_changed"),
   key_changed: translate("reason_old_key"),
-  own_key_changed: translate("reason_own_key_changed"),
-  radio_unmessagable: translate("reason_unmessagable"),
-  radio_licensed: translate("reason_licensed"),
-  text_blocked: translate("reason_text_blocked"),
   packet_used: translate("reason_packet_id_in_use"),
   node_busy: translate("reason_radio_busy"),
   node_full: translate("reason_radio_busy"),
+  refused: translate("reason_refused"),
+  rate_limited: translate("reason_rate_limited"),
+  validation_failed: translate("reason_invalid_text"),
 };
 
 // Formats the date of a Unix time in milliseconds.
@@ -59,7 +51,7 @@ export const formatDate = (timestamp) => dateFormat.format(timestamp);
 
 // Formats a Unix time in seconds as a relative time, such as "5 minutes ago".
 export function formatTimeAgo(seconds) {
-  const elapsed = Math.max(0, Date.now() / 1000 - seconds);
+  const elapsed = Math.max(0, relayNow() / 1000 - seconds);
   const [unit, size] = elapsed < HOUR ? ["minute", MINUTE] : elapsed < DAY ? ["hour", HOUR] : ["day", DAY];
   return relativeTimeFormat.format(-Math.floor(elapsed / size), unit);
 }
@@ -85,12 +77,12 @@ export function formatDistanceAndBearing(from, to) {
 export const formatLastHeard = ({ last_heard }) =>
   last_heard ? translate("last_seen", { ago: formatTimeAgo(last_heard) }) : "";
 
-// A later release may add states. Show an unknown state by its name.
-const lookUpStatus = (state) => STATUSES[state] ?? ["…", state];
+// A later release may add states.
+const lookUpStatus = (state) => STATUSES[state] ?? ["?", translate("status_unknown")];
 
 export const statusLabel = (state) => lookUpStatus(state)[1];
 
-export const reasonMessage = (reason) => REASON_MESSAGES[reason] ?? translate("reason_other", { reason });
+export const reasonMessage = (reason) => REASON_MESSAGES[reason] ?? errorMessage({ code: reason });
 
 function displayedState({ state, states, is_waiting_for_radio }) {
   if (is_waiting_for_radio) return "WAITING";

@@ -1,8 +1,11 @@
 // An account's messages. Outgoing messages are stored locally, then encrypted and sent when the
 // network is available. Incoming messages are decrypted only in the browser. The field names of
-// accounts, messages and orders are stored in IndexedDB and must not change.
+// accounts and messages are stored in IndexedDB and must not change.
 
 import { fromBase64, toBase64 } from "../bytes.js";
+import { relayNow } from "./clock.js";
+import { coalesce } from "./coalesce.js";
+import { Orders } from "./orders.js";
 import {
   deriveKeyPair,
   deriveSharedKey,
@@ -12,8 +15,9 @@ import {
   decrypt,
   encrypt,
 } from "./radio-crypto.js";
-import { RelayClient } from "./relay-client.js";
+import { RelayClient, finalError } from "./relay-client.js";
 import { store } from "./store.js";
+import { forgetDeletedAccount, loadAccount, storeNewAccount, updateStoredAccount } from "./stored-account.js";
 
 // Maximum time that the relay holds a long poll open.
 const LONG_POLL_SECONDS = 50;
@@ -26,8 +30,6 @@ const MAX_KEY_ATTEMPTS = 100;
 
 // Maximum length of a name on a radio.
 const MAX_NAME_BYTES = 32;
-// How long the relay tracks an order, to allow for late payments.
-const ORDER_TRACKING_MS = 3 * 86_400_000;
 // Number of unlisted radios that one refresh checks for a new node id, with one request each.
 const MAX_ID_CHECKS = 5;
 // Time in which a radio's key usually follows its first message. The firmware sends its key at most
@@ -42,8 +44,6 @@ export const UNSENT = "WRITTEN";
 export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED", "TRANSMITTED"];
 // Failure reason when a radio's key has changed, because it was reset or is being impersonated.
 const NEW_KEY = "new_key";
-// Error code when another client has replaced the key of the account's own mesh node.
-export const OWN_KEY_CHANGED = "own_key_changed";
 // Error code when the operator has suspended the account.
 export const SUSPENDED = "account_suspended";
 
@@ -52,6 +52,13 @@ function truncateName(name) {
   const characters = [...name];
   while (new TextEncoder().encode(characters.join("")).length > MAX_NAME_BYTES) characters.pop();
   return characters.join("").trim();
+}
+
+// Returns the id of the message that Resend creates. Every click in every tab and browser gets the
+// same id, so the relay accepts and charges only one copy. An id has at most 64 characters.
+function resendId({ message_id }) {
+  const [, original, count = 0] = message_id.match(/^(.*?)(?:~(\d{1,6}))?$/);
+  return `${original.slice(-56)}~${Number(count) + 1}`;
 }
 
 const nodeNumber = (nodeId) => parseInt(nodeId.slice(1), 16);
@@ -74,22 +81,55 @@ const sleepWithJitter = (ms) =>
     document.addEventListener("visibilitychange", wakeIfVisible);
   });
 
+async function registerNode(relay, { publicKey }, name) {
+  return (await relay.request("PUT", "account/node", { public_key: publicKey, name: truncateName(name) })).node_id;
+}
+
+// Returns the account of `entropy`. If it is new to the relay, registers it under `name`.
+async function register(baseUrl, entropy, name) {
+  const key = await deriveKeyPair("Ed25519", ["sign"], entropy, "account");
+  const relay = new RelayClient([baseUrl], { key });
+  const [remote] = await Promise.all([relay.request("GET", "account"), relay.discoverNodes()]);
+  if (!remote.node_id && name === undefined) throw finalError("phrase_not_found");
+  for (let attempt = 0; attempt < MAX_KEY_ATTEMPTS; attempt++) {
+    const node = await deriveKeyPair("X25519", ["deriveBits"], entropy, `node ${attempt}`);
+    if (remote.public_key && remote.public_key !== node.publicKey) continue;
+    try {
+      const nodeId = remote.node_id ?? (await registerNode(relay, node, name));
+      // The entropy is stored only to show the recovery phrase. A user who restores an account
+      // already has the phrase.
+      return {
+        key,
+        node,
+        nodeId,
+        name: remote.name ?? truncateName(name),
+        entropy: name && entropy,
+        since: relayNow(),
+      };
+    } catch (error) {
+      if (error.code !== "node_id_taken") throw error;
+    }
+  }
+  throw finalError(remote.node_id ? "foreign_node_key" : "node_id_taken");
+}
+
 export class Mailbox extends EventTarget {
   constructor(baseUrl, account, messages, stored) {
     super();
     // The stored state:
     // - `after`: cursor into the relay's change feed
     // - `clear`: whether the user chose unencrypted messages, by node id
-    // - `nodes`, `orders`: the known radios and the plan orders
+    // - `nodes`, `orders`: copies of the known radios and of the plan orders
     // - `relay`: URLs of the relay's nodes
     // - `renumbered`: the new node id of each radio whose firmware was upgraded, by old node id
     // - `seen`: time of the last read message, by node id
     // - `trusted`: pinned public key, by node id
     const { after = 0, clear = {}, nodes = [], orders = [], relay = [], seen = {}, trusted = {} } = stored;
-    this.relay = new RelayClient([baseUrl, ...relay], account.key);
+    this.relay = new RelayClient([baseUrl, ...relay], account);
+    this.orders = new Orders(this.relay, orders);
     this.account = account;
     this.messages = new Map(messages.map((message) => [message.message_id, message]));
-    Object.assign(this, { after, clear, nodes, orders, seen, trusted });
+    Object.assign(this, { after, clear, nodes, seen, trusted });
     this.renumbered = stored.renumbered ?? {};
     // The unlisted radios that were checked for a new node id.
     this.checkedIds = new Set();
@@ -98,68 +138,43 @@ export class Mailbox extends EventTarget {
     this.details = new Map();
   }
 
-  // Loads the account stored in this browser. Returns undefined if there is none.
+  // Loads the account stored in this browser. Returns undefined if there is none, and null if the
+  // browser cannot read it.
   static async load(baseUrl) {
-    const account = await store.get("account");
-    if (!account) return undefined;
+    const account = await loadAccount();
+    if (!account) return account;
     const keys = ["after", "clear", "nodes", "orders", "relay", "renumbered", "seen", "trusted"];
     const stored = await Promise.all(keys.map(async (name) => [name, await store.get(name)]));
     return new Mailbox(baseUrl, account, await store.getMessages(), Object.fromEntries(stored));
   }
 
-  // Creates an account from `entropy`. Without a `name`, restores the existing account instead, and
-  // returns undefined if there is none.
+  // Creates an account from `entropy`. Without a `name`, restores the existing account instead.
   static async createOrRestore(baseUrl, entropy, name) {
-    const key = await deriveKeyPair("Ed25519", ["sign"], entropy, "account");
-    const remote = await new RelayClient([baseUrl], key).request("GET", "account");
-    if (!remote.node_id && !name) return undefined;
-    for (let attempt = 0; attempt < MAX_KEY_ATTEMPTS; attempt++) {
-      const node = await deriveKeyPair("X25519", ["deriveBits"], entropy, `node ${attempt}`);
-      if (remote.public_key && remote.public_key !== node.publicKey) continue;
-      // The entropy is stored only to show the recovery phrase. A user who restores an account
-      // already has the phrase.
-      const account = { key, node, name: name ?? remote.name, entropy: name && entropy, since: Date.now() };
-      const mailbox = new Mailbox(baseUrl, account, [], {});
-      try {
-        await mailbox.ensureRegistered();
-        return mailbox;
-      } catch (error) {
-        if (error.code !== "node_id_taken") throw error;
-      }
-    }
-    throw new Error("all node numbers derived from this recovery phrase are taken");
+    await storeNewAccount(() => register(baseUrl, entropy, name));
+    return Mailbox.load(baseUrl);
   }
 
-  // Registers this account's mesh node with the relay, unless it is already registered.
+  // Registers this account's mesh node again if the relay has lost it in a restore.
   async ensureRegistered() {
-    const { account, relay } = this;
-    const remote = await relay.request("GET", "account");
+    const remote = await this.relay.request("GET", "account");
     this.checkOwnKey(remote);
-    await this.updateAccount({
-      name: remote.name ?? account.name,
-      nodeId: remote.node_id ?? (await this.registerNode(account.name)),
-    });
+    if (!remote.node_id) await registerNode(this.relay, this.account.node, this.account.name);
   }
 
   // Throws if radios know the account under a key that this browser does not have.
   checkOwnKey({ public_key }) {
-    if (!public_key || public_key === this.account.node.publicKey) return;
-    throw Object.assign(new Error("the account's key has changed"), { code: OWN_KEY_CHANGED, isFinal: true });
-  }
-
-  async registerNode(name) {
-    const node = { public_key: this.account.node.publicKey, name: truncateName(name) };
-    return (await this.relay.request("PUT", "account/node", node)).node_id;
+    if (public_key && public_key !== this.account.node.publicKey) throw finalError("own_key_changed");
   }
 
   async rename(name) {
-    await this.registerNode(name);
+    await registerNode(this.relay, this.account.node, name);
     await this.updateAccount({ name: truncateName(name) });
   }
 
   async updateAccount(changes) {
+    await updateStoredAccount(changes);
     Object.assign(this.account, changes);
-    await store.put({ account: this.account });
+    this.emit("account");
   }
 
   // Sends unsent messages, then polls for changes forever.
@@ -180,6 +195,7 @@ export class Mailbox extends EventTarget {
       }
       await this.paused;
       this.emit("connection");
+      if (this.lastError) this.setPlan(undefined);
       if (this.lastError) await sleepWithJitter(backoffMs);
     }
   }
@@ -204,6 +220,18 @@ export class Mailbox extends EventTarget {
     const decrypted = await Promise.all(messages.map((message) => this.decryptMessage(message)));
     await this.saveMessages(decrypted, { after });
     this.after = after;
+    // Each message that the relay accepts, opens or refunds changes the quota.
+    if (messages.length || !this.isPlanCurrent) this.refreshPlan();
+  }
+
+  // Reloads the plan and its quota. If that fails, the quota counts as unknown.
+  refreshPlan = coalesce(async () => {
+    this.setPlan(await this.relay.request("GET", "billing/subscription").catch(() => undefined));
+  });
+
+  setPlan(plan) {
+    [this.plan, this.isPlanCurrent] = [plan ?? this.plan, Boolean(plan)];
+    this.emit("plan");
   }
 
   // Gets a refund for the packets that contain no readable text, so that a stranger's noise cannot keep
@@ -211,7 +239,7 @@ export class Mailbox extends EventTarget {
   // If the user is deleting the messages `deleted`, reports those without waiting for a key.
   async reportUndecryptable(deleted) {
     const received = (deleted ?? [...this.messages.values()]).filter(({ direction }) => direction === "in");
-    const before = deleted || received.some(({ is_locked }) => is_locked) ? Infinity : Date.now() - KEY_WAIT_MS;
+    const before = deleted || received.some(({ is_locked }) => is_locked) ? Infinity : relayNow() - KEY_WAIT_MS;
     const isDue = ({ sealed, text, radioKey, isReported, at }) =>
       sealed && text === undefined && !isReported && (radioKey || at < before);
     for (const { message_id } of received.filter(isDue).slice(0, MAX_REPORTS)) {
@@ -223,11 +251,12 @@ export class Mailbox extends EventTarget {
     }
   }
 
-  // Reloads the list of radios, the plan, the block list and whether the account is suspended.
-  async refresh() {
+  // Reloads the list of radios, the plan, the block list, and the account's name and suspension.
+  refresh = coalesce(async () => {
     const get = (path) => this.relay.request("GET", path);
-    const requests = [this.relay.list("nodes", "nodes"), ...["billing/subscription", "blocks", "account"].map(get)];
-    const [{ entries: nodes, isComplete }, plan, blocks, remote] = await Promise.all(requests);
+    const requests = [this.relay.list("nodes", "nodes"), get("blocks"), get("account"), this.refreshPlan()];
+    const [{ entries: nodes, isComplete }, blocks, remote] = await Promise.all(requests);
+    if (remote.name && remote.name !== this.account.name) await this.updateAccount({ name: remote.name });
     this.isSuspended = remote.is_suspended;
     this.hasAllRadios = isComplete;
     await this.findNewIds(nodes);
@@ -240,13 +269,11 @@ export class Mailbox extends EventTarget {
       const named = [...chats].map(known).filter((radio) => radio?.long_name);
       nodes.push(...named.map((radio) => ({ ...radio, position: null })));
     }
-    this.plan = plan;
     this.blocked = new Set(blocks.nodes);
     this.nodes = nodes.filter(({ node_id }) => node_id !== this.account.nodeId);
     await store.put({ nodes: this.nodes });
     this.emit("nodes");
-    this.emit("plan");
-  }
+  });
 
   // Looks up the radios of the chats that are missing from `listed`, as they may have new node ids.
   async findNewIds(listed) {
@@ -288,30 +315,6 @@ export class Mailbox extends EventTarget {
     await this.refresh();
   }
 
-  // Orders a plan. The user pays on the billing server's checkout page.
-  async createOrder(plan, months) {
-    const order = await this.relay.request("POST", "billing/invoices", { plan, months });
-    await this.saveOrders([{ ...order, plan, months, state: "open", at: Date.now() }, ...this.orders]);
-  }
-
-  // Updates the payment state of recent unpaid orders.
-  async refreshOrders() {
-    const refreshOrder = async (order) => {
-      if (order.state === "paid" || Date.now() - order.at > ORDER_TRACKING_MS) return order;
-      const { state } = await this.relay.request("GET", `billing/invoices/${order.order_id}`);
-      return { ...order, state };
-    };
-    const orders = await Promise.all(this.orders.map(refreshOrder));
-    const hasChanged = orders.some(({ state }, index) => state !== this.orders[index].state);
-    await this.saveOrders(orders);
-    if (hasChanged) await this.refresh();
-  }
-
-  async saveOrders(orders) {
-    this.orders = orders;
-    await store.put({ orders });
-  }
-
   // Returns the account's messages, plan and orders as JSON.
   export() {
     const { name, nodeId } = this.account;
@@ -323,7 +326,7 @@ export class Mailbox extends EventTarget {
       at: new Date(at),
     });
     const messages = [...this.messages.values()].sort((a, b) => a.at - b.at).map(toRecord);
-    return JSON.stringify({ name, node_id: nodeId, plan: this.plan, orders: this.orders, messages }, null, 2);
+    return JSON.stringify({ name, node_id: nodeId, plan: this.plan, orders: this.orders.list(), messages }, null, 2);
   }
 
   // Deletes the account on the relay and in this browser.
@@ -339,7 +342,7 @@ export class Mailbox extends EventTarget {
       resume();
       throw error;
     }
-    store.deleteDatabase();
+    forgetDeletedAccount();
   }
 
   // Deletes a chat in this browser and on the relay. Pending messages remain, because they may
@@ -370,7 +373,8 @@ export class Mailbox extends EventTarget {
 
   async saveMessages(changed, values = {}) {
     // A message keeps the old id as `oldNodeId`, because decryption and retries need that id.
-    const messages = changed.map((message) => {
+    const messages = changed.map((update) => {
+      const message = this.messages.get(update.message_id)?.isResent ? { ...update, isResent: true } : update;
       const newId = this.renumbered[message.node_id];
       return newId ? { ...message, node_id: newId, oldNodeId: message.node_id } : message;
     });
@@ -490,16 +494,33 @@ export class Mailbox extends EventTarget {
     return message;
   }
 
-  async enqueue(nodeId, text, isPlaintext = false, reply = {}) {
-    const fields = { message_id: crypto.randomUUID(), node_id: nodeId, direction: "out", isClear: isPlaintext };
-    const message = { ...fields, ...reply, state: UNSENT, states: [], text, at: Date.now() };
+  async enqueue(nodeId, text, isPlaintext = false, reply = {}, id = crypto.randomUUID()) {
+    const fields = { message_id: id, node_id: nodeId, direction: "out", isClear: isPlaintext };
+    const message = { ...fields, ...reply, state: UNSENT, states: [], text, at: relayNow() };
     await this.saveMessages([message]);
     this.send(message);
   }
 
-  // Sends a failed message again.
-  resend({ node_id, text, isClear: isPlaintext, reply_to, is_reaction }) {
-    return this.enqueue(node_id, text, isPlaintext, { reply_to, is_reaction });
+  // Returns whether the user has sent a message again, in any browser.
+  wasResent(message) {
+    return Boolean(message.isResent) || this.messages.has(resendId(message));
+  }
+
+  // Sends a message again, at most once. The radio shows plaintext in another chat, where a message
+  // that was encrypted cannot be a reply or a reaction.
+  resend(message, isPlaintext = message.isClear) {
+    const id = resendId(message);
+    return navigator.locks.request("resend", async () => {
+      // Another tab may have stored the copy.
+      const copy = await store.getMessage(id);
+      const reply = isPlaintext === message.isClear ? replyFields(message) : {};
+      if (copy) await this.saveMessages([copy]);
+      else if (!(await store.getMessage(message.message_id))?.isResent) {
+        await this.enqueue(message.node_id, message.text, isPlaintext, reply, id);
+      }
+      const original = this.messages.get(message.message_id);
+      if (original) await this.saveMessages([{ ...original, isResent: true }]);
+    });
   }
 
   // Sends a stored message, retrying temporary failures. A lock per radio keeps messages in order
@@ -518,7 +539,12 @@ export class Mailbox extends EventTarget {
           const { state } = await this.relay.request("POST", "messages", body);
           return await this.updateUnsynced(message, { state });
         } catch (error) {
-          if (error.isFinal) return await this.updateUnsynced(message, { state: "FAILED", reason: error.code });
+          // Another browser has resent the same message, and the change feed will bring its copy.
+          if (error.code === "message_id_in_use") return await this.updateUnsynced(message, { state: "PENDING" });
+          if (error.isFinal) {
+            this.refreshPlan();
+            return await this.updateUnsynced(message, { state: "FAILED", reason: error.code });
+          }
           // Show a reason only if the relay asked for the delay.
           if (error.waitMs) await this.updateUnsynced(message, { reason: error.code });
           await sleepWithJitter(Math.max(backoffMs, error.waitMs ?? 0));

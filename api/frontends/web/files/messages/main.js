@@ -1,67 +1,63 @@
 // Entry point of the messaging page, which exchanges text messages with Meshtastic radios.
 
+import { bindAction } from "../actions.js";
 import { $ } from "../dom.js";
+import { errorMessage, failure } from "../errors.js";
 import { translate } from "../i18n.js";
 import { baseUrl } from "../nodes.js";
 import { generateEntropy, phraseToEntropy, loadWordList } from "../recovery-phrase.js";
 import { registerServiceWorker } from "../service-worker.js";
-import { initAccountDialog } from "./account.js";
+import { describeNameError, initAccountDialog } from "./account.js";
 import { initContactDialog } from "./contact.js";
 import { initChannels } from "./channels.js";
-import { Mailbox, SUSPENDED } from "./mailbox.js";
+import { Mailbox } from "./mailbox.js";
 import { initMap } from "./map.js";
 import { initChatList } from "./chat-list.js";
 import { initPlanDialog } from "./plan.js";
 import { initChat } from "./chat.js";
+import { takeDeletionNotice } from "./stored-account.js";
 import { initWeatherDialog } from "./weather.js";
 
-function describeError({ name, code, message }) {
-  if (name === "NotSupportedError") return translate("browser_unsupported");
-  if (code === SUSPENDED) return translate("reason_suspended");
-  // The name is the only field that the user enters.
-  if (code === "validation_failed") return translate("name_rejected");
-  return translate("error_generic", { reason: message });
-}
-
-// Shows the sign-up and sign-in forms. Resolves to the user's mailbox.
-function showWelcome() {
+// Shows the sign-up and sign-in forms. Resolves to the user's mailbox. `isUnreadable` is set if both
+// would replace a stored account that the browser cannot read.
+function showWelcome(isUnreadable) {
   const errorText = $("#welcome-error");
   // Generate the entropy once, so that retries do not create more than one account.
   const entropy = generateEntropy();
+  $("#unreadable-notice").hidden = !isUnreadable;
+  $("#deleted-notice").hidden = !takeDeletionNotice();
   $("#welcome").hidden = false;
+  const question = isUnreadable ? translate("account_replace_confirm") : undefined;
+  const onError = (error) => (errorText.textContent = describeNameError(error));
   return new Promise((resolve) => {
     const handleSubmit = (form, openMailbox) => {
-      form.onsubmit = async (event) => {
-        event.preventDefault();
-        const button = $("button", form);
-        button.disabled = true;
+      const submit = async () => {
         errorText.textContent = "";
-        try {
-          const mailbox = await openMailbox();
-          if (mailbox) return resolve(mailbox);
-          errorText.textContent = translate("phrase_not_found");
-        } catch (error) {
-          errorText.textContent = describeError(error);
-        }
-        button.disabled = false;
+        resolve(await openMailbox());
       };
+      bindAction(form, submit, { question, onError });
     };
     handleSubmit($("#sign-up"), () => Mailbox.createOrRestore(baseUrl, entropy, $("#name").value.trim()));
     handleSubmit($("#sign-in"), async () => {
       const restoredEntropy = await phraseToEntropy($("#phrase-input").value, await loadWordList());
-      return restoredEntropy && Mailbox.createOrRestore(baseUrl, restoredEntropy);
+      if (!restoredEntropy) throw failure("phrase_not_found");
+      return Mailbox.createOrRestore(baseUrl, restoredEntropy);
     });
   });
 }
 
+function showStartError(error) {
+  $("#start-failed").hidden = false;
+  $("#start-failed p").textContent = errorMessage(error);
+}
+
 async function start() {
-  if (!window.isSecureContext) {
-    $("#welcome").hidden = false;
-    $("#sign-up").hidden = $("#welcome details").hidden = true;
-    $("#welcome-error").textContent = translate("messaging_requires_https");
-    return;
-  }
-  const mailbox = (await Mailbox.load(baseUrl)) ?? (await showWelcome());
+  if (!window.isSecureContext) return showStartError(failure("insecure_page"));
+  const stored = await Mailbox.load(baseUrl).catch((error) => {
+    showStartError(error);
+    throw error;
+  });
+  const mailbox = stored ?? (await showWelcome(stored === null));
   $("#welcome").hidden = true;
   $("#mailbox").hidden = false;
   // Without persistent storage, the browser may evict the keys when disk space is low.

@@ -148,15 +148,18 @@ export function decodeReply(data) {
   return { reply_to, is_reaction: readFixed32(fields[EMOJI_FIELD]) !== 0 };
 }
 
+export const importPrivateKey = (name, usages, pkcs8, extractable = false) =>
+  crypto.subtle.importKey("pkcs8", pkcs8, { name }, extractable, usages);
+
 // Derives the account's key pair for an algorithm and a purpose from the recovery phrase's entropy.
-// The private key is non-extractable, and the public key is in Base64.
+// The public key is in Base64, and `pkcs8` is the form in which the private key is stored.
 export async function deriveKeyPair(name, usages, entropy, purpose) {
   const material = await crypto.subtle.importKey("raw", entropy, "HKDF", false, ["deriveBits"]);
   const info = new TextEncoder().encode(`heliograph messages 1 ${purpose}`);
   const algorithm = { name: "HKDF", hash: "SHA-256", salt: new Uint8Array(), info };
   const secret = new Uint8Array(await crypto.subtle.deriveBits(algorithm, material, 256));
   const pkcs8 = concat(PKCS8_PREFIX, [OID_SUFFIXES[name]], PKCS8_KEY_HEADER, secret);
-  const importKey = (extractable) => crypto.subtle.importKey("pkcs8", pkcs8, { name }, extractable, usages);
-  const { x } = await crypto.subtle.exportKey("jwk", await importKey(true));
-  return { privateKey: await importKey(false), publicKey: x.replaceAll("-", "+").replaceAll("_", "/") + "=" };
+  const { x } = await crypto.subtle.exportKey("jwk", await importPrivateKey(name, usages, pkcs8, true));
+  const publicKey = x.replaceAll("-", "+").replaceAll("_", "/") + "=";
+  return { privateKey: await importPrivateKey(name, usages, pkcs8), pkcs8, publicKey };
 }

@@ -1,6 +1,8 @@
 // The dialog in which the user compares a radio's keys and accepts one of them.
 
-import { $, runAction, createElement } from "../dom.js";
+import { bindAction } from "../actions.js";
+import { $, createElement } from "../dom.js";
+import { errorMessage } from "../errors.js";
 import { translate } from "../i18n.js";
 import { formatTime } from "../chat-view.js";
 
@@ -25,17 +27,14 @@ function listKeys(mailbox, nodeId) {
 export function chooseKey(mailbox, nodeId) {
   const [dialog, form, input, errorText] = [$("#radio-keys"), $("#enter-key"), $("#key-input"), $("#key-error")];
   let hasChosen = false;
-  const showError = ({ code, message }) => {
-    errorText.textContent = code === "validation_failed" ? translate("key_invalid") : message;
+  const onError = (error) => {
+    errorText.textContent = error.code === "validation_failed" ? translate("key_invalid") : errorMessage(error);
     errorText.scrollIntoView();
   };
-  const choose = (button, publicKey) => {
-    const accept = async () => {
-      await mailbox.acceptKey(nodeId, publicKey);
-      hasChosen = true;
-      dialog.close();
-    };
-    return runAction(button, accept, showError);
+  const choose = async (publicKey) => {
+    await mailbox.acceptKey(nodeId, publicKey);
+    hasChosen = true;
+    dialog.close();
   };
   const renderKey = (publicKey) => {
     const isCurrent = publicKey === mailbox.currentKey(nodeId);
@@ -51,7 +50,7 @@ export function chooseKey(mailbox, nodeId) {
     }
     if (!isCurrent || mailbox.hasNewKey(nodeId)) {
       const button = createElement("button", isCurrent ? translate("key_keep") : translate("key_accept"), "secondary");
-      button.onclick = () => choose(button, publicKey);
+      bindAction(button, () => choose(publicKey), { onError });
       item.append(button);
     }
     return item;
@@ -60,10 +59,7 @@ export function chooseKey(mailbox, nodeId) {
   $("ul", dialog).replaceChildren(...keys.map(renderKey));
   $("details", dialog).open = !keys.length;
   input.value = errorText.textContent = "";
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    choose($("button", form), input.value.replace(/\s/g, ""));
-  };
+  bindAction(form, () => choose(input.value.replace(/\s/g, "")), { onError });
   $(".close", dialog).onclick = () => dialog.close();
   dialog.showModal();
   return new Promise((resolve) => (dialog.onclose = () => resolve(hasChosen)));

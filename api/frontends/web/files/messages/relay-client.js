@@ -3,6 +3,8 @@
 
 import { nodeUrls } from "../nodes.js";
 import { toBase64 } from "../bytes.js";
+import { setRelayTime } from "./clock.js";
+import { forgetDeletedAccount } from "./stored-account.js";
 
 // Request timeout, long enough for a slow network.
 const TIMEOUT_MS = 20_000;
@@ -11,7 +13,7 @@ const FAILOVER_STATUSES = [502, 503, 504];
 
 const RATE_LIMITED = "rate_limited";
 
-// An error response from the relay. `code` is stable, and the message says what to do.
+// An error response from the relay. `code` is stable, and the message is for developers.
 export class ApiError extends Error {
   constructor(problem, response) {
     super(problem.detail ?? response.statusText);
@@ -23,14 +25,18 @@ export class ApiError extends Error {
   }
 }
 
+// Returns an error that a retry does not change. `code` selects its sentence in errors.js.
+export const finalError = (code) => Object.assign(new Error(code), { code, isFinal: true });
+
 // Number of pages that the app loads of a list. A page has 200 entries.
 const MAX_PAGES = 5;
 
 export class RelayClient {
-  // `nodes` are the base URLs of the nodes. `key` is the account's signing key pair.
-  constructor(nodes, key) {
+  // `nodes` are the base URLs of the nodes. `key` is the account's signing key pair, and `nodeId` is
+  // the id of its mesh node, if it is registered.
+  constructor(nodes, { key, nodeId }) {
     this.nodes = [...new Set(nodes)];
-    this.key = key;
+    Object.assign(this, { key, nodeId });
     this.polls = new AbortController();
     this.requests = new AbortController();
     // The browser's events do not show whether the relay is reachable, because the relay may be on
@@ -52,9 +58,11 @@ export class RelayClient {
     this.polls = new AbortController();
   }
 
-  // Adds the nodes that the relay advertises to the failover list, and returns their URLs.
+  // Takes the relay's time, adds the nodes that it advertises to the failover list, and returns their
+  // URLs.
   async discoverNodes() {
     const { capabilities } = await this.fetchJson("GET", "gateway/status");
+    setRelayTime(capabilities.server_time);
     const others = nodeUrls(capabilities);
     this.nodes = [...new Set([...this.nodes, ...others])];
     return others;
@@ -101,7 +109,13 @@ export class RelayClient {
     const { text, challenge } = await this.fetchJson("GET", path);
     const signed = await crypto.subtle.sign("Ed25519", privateKey, new TextEncoder().encode(text));
     const signature = toBase64(new Uint8Array(signed));
-    const { token } = await this.fetchJson("POST", "mesh/auth/token", { public_key: publicKey, challenge, signature });
+    const proof = { public_key: publicKey, challenge, signature, node_id: this.nodeId };
+    const { token, is_deleted } = await this.fetchJson("POST", "mesh/auth/token", proof);
+    // A deletion revokes all tokens, so every browser gets here before its next request.
+    if (is_deleted && this.nodeId) {
+      forgetDeletedAccount();
+      throw finalError("account_deleted");
+    }
     return token;
   }
 
@@ -123,7 +137,7 @@ export class RelayClient {
         if (!FAILOVER_STATUSES.includes(response.status)) throw lastError;
       } catch (error) {
         if (error === lastError) throw error;
-        lastError = error;
+        lastError = Object.assign(new Error(error.message, { cause: error }), { code: "unreachable" });
       }
       // Move the failed node to the end of the list, so that the next request starts with another
       // node.

@@ -1,6 +1,6 @@
-// The database for the account and its messages. The private keys are stored as non-extractable
-// `CryptoKey` objects.
+// The database for the account and its messages.
 
 import { Database } from "../database.js";
 
-export const store = new Database("messages");
+// Version 2 stores the private keys of new accounts as bytes.
+export const store = new Database("messages", 2);

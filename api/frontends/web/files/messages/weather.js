@@ -2,6 +2,7 @@
 
 import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
+import { relayNow } from "./clock.js";
 import { formatTimeAgo } from "./format.js";
 
 // The relay drops measurements at this age. The page does the same while it is offline.
@@ -53,7 +54,7 @@ export function initWeatherDialog(mailbox) {
   let loadedAt = -Infinity;
 
   const render = () => {
-    const recent = stations.filter(({ measured_at }) => Date.now() / 1000 - measured_at < MAX_AGE_SECONDS);
+    const recent = stations.filter(({ measured_at }) => relayNow() / 1000 - measured_at < MAX_AGE_SECONDS);
     recent.sort((a, b) => a.long_name.localeCompare(b.long_name, language));
     openButton.hidden = !recent.length;
     $("ul", dialog).replaceChildren(...recent.map(renderStation));
