@@ -18,15 +18,3 @@ export function createElement(tagName, content, className) {
   if (className) element.className = className;
   return element;
 }
-
-// Runs a button's action and passes any error to `onError`. The button is disabled while the action
-// runs.
-export async function runAction(button, action, onError) {
-  button.disabled = true;
-  try {
-    await action();
-  } catch (error) {
-    onError(error);
-  }
-  button.disabled = false;
-}
