@@ -67,6 +67,8 @@ assert.deepEqual(decodeReply(encodeText("👍", { is_reaction: true })), {});
 
 // A packet without a text is reported for a refund at once, and one without a known key only later.
 globalThis.location = new URL("http://localhost/");
+const textContent = readFileSync(resolve(folder, "../locales/en.json"), "utf8");
+globalThis.document = { querySelector: () => ({ textContent }) };
 const { Mailbox } = await load("mailbox.js");
 const received = { direction: "in", sealed: {}, at: Date.now() };
 const messages = new Map(

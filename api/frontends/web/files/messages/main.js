@@ -60,8 +60,9 @@ async function start() {
   const mailbox = stored ?? (await showWelcome(stored === null));
   $("#welcome").hidden = true;
   $("#mailbox").hidden = false;
-  // Without persistent storage, the browser may evict the keys when disk space is low.
-  navigator.storage.persist();
+  // Without persistent storage, the browser may evict the keys when disk space is low. WebKitGTK
+  // has no such request.
+  navigator.storage?.persist?.();
   initAccountDialog(mailbox);
   initChatList(mailbox);
   initContactDialog(mailbox);
