@@ -163,7 +163,12 @@ pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<
         |node: &&NodeStatus| !matches!(node.state, NodeState::Leaving | NodeState::Invited);
     let staying: Vec<_> = status.nodes.iter().filter(is_staying).collect();
     let hosted = status.groups.iter().filter(|group| has_replica_on(group, id));
-    let required = hosted.map(|group| group.target.len()).max()?;
+    // The metadata group has five voters only while five nodes stay.
+    let needs = |group: &RaftGroupStatus| match group.id {
+        0 => group.configured_voters,
+        _ => group.target.len(),
+    };
+    let required = hosted.map(needs).max()?;
     let find_staying = |predicate: fn(&NodeStatus) -> bool| {
         staying.iter().find(|node| predicate(node)).map(|n| n.id)
     };
@@ -245,7 +250,7 @@ fn has_replica_on(group: &RaftGroupStatus, id: NodeNumber) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::admin::UnhealthyReplica;
+    use heliograph_cluster_api::admin::{ReplicaStatus, UnhealthyReplica};
     use serde_json::json;
 
     use super::*;
@@ -285,6 +290,21 @@ mod tests {
             assert_eq!(WaitCondition::SafeToStop(2).remaining_work(&status).count, 0);
             assert_eq!(WaitCondition::SafeToStop(2).blocker(&status), None);
         }
+    }
+
+    #[test]
+    fn one_of_five_metadata_voters_needs_no_new_node_to_leave() {
+        let mut status = drained_status(&[]);
+        status.nodes[1].state = NodeState::Leaving;
+        let mut metadata = RaftGroupStatus { id: 0, ..status.groups[0].clone() };
+        for id in [4, 5] {
+            status.nodes.push(NodeStatus { id, ..status.nodes[0].clone() });
+            metadata.target.push(ReplicaStatus { node: id, incarnation: 0 });
+        }
+        status.groups.insert(0, metadata);
+        assert_eq!(removal_blocker(&status, 2), None);
+        status.nodes.truncate(3);
+        assert!(removal_blocker(&status, 2).unwrap().contains("too few other nodes"));
     }
 
     #[test]
