@@ -26,6 +26,7 @@ const ROUTE: &str = "docs";
 static FILES: LazyLock<Vec<(&str, StaticFile)>> = LazyLock::new(|| {
     let own = [
         ("main.js", Bytes::from_static(include_bytes!("../docs/main.js"))),
+        ("examples.js", Bytes::from_static(include_bytes!("../docs/examples.js"))),
         ("style.css", Bytes::from_static(include_bytes!("../docs/style.css"))),
         ("icon.svg", Bytes::from_static(include_bytes!("../files/icon.svg"))),
     ];
