@@ -55,6 +55,7 @@ function cluster(size, down = []) {
     target: held,
     live,
     damaged: [],
+    configured_voters: 3,
   });
   const answered_by = ids.find((id) => !down.includes(id));
   return { answered_by, nodes: ids.map(node), groups: [0, 1, 2].map(group), moves: [] };

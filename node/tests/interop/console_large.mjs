@@ -36,7 +36,7 @@ function group(id) {
   const lag = (replica) => ({ replica, behind_entries: replica.node === LAGGING ? 12_000 : 0 });
   const followers = held.filter(({ node }) => node !== live[0]).map(lag);
   const backlog = id ? { messages: id * 10, bytes: id * 5000, oldest_age_seconds: 7200 } : null;
-  const raft = { leader: live[0], term: 3, commit_index: 1000, held, target: held, live, followers };
+  const raft = { leader: live[0], term: 3, commit_index: 1000, held, target: held, live, followers, configured_voters: 3 };
   return { id, name: id ? `shard ${id - 1}` : "metadata", ...raft, learners: [], damaged: [], backlog };
 }
 

@@ -71,7 +71,7 @@ export async function checkLastBackup(page, admin) {
 export async function checkRoles(browser, admin, consoleUrl) {
   const expected = {
     viewer: [],
-    operator: ["Create invitation", "Drain", "Rebalance", "Reload", "Retry", "Retry all"],
+    operator: ["Create invitation", "Drain", "Find", "Rebalance", "Reload", "Retry", "Retry all"],
   };
   for (const [role, actions] of Object.entries(expected)) {
     const { token } = await admin("tokens", { name: role, role });

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers report failure by panicking")]
 
 mod alerts;
+mod console_errors;
 mod dependencies;
 mod document_paths;
 mod error_reference;

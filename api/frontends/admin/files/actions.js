@@ -1,16 +1,22 @@
 // Actions that an operator can start with a button. Each is confirmed in a dialog that explains it.
 
 import { $, button, element, setText } from "./elements.js";
-import { canMoveFrom, groupsDependingOn } from "./groups.js";
+import { groupsDependingOn } from "./groups.js";
 import { request } from "./api.js";
-import { capitalize, count } from "./format.js";
+import { explain } from "./errors.js";
+import { count } from "./format.js";
 import { may } from "./session.js";
 
 // How long the success message stays visible.
 const TOAST_MS = 8000;
 
-// The dialog text and the request path of each action. `warning` describes a risk. The
-// default `role` is admin, and the default `method` is POST.
+// Quotes a device id, which its owner has chosen, as one argument of a shell command.
+const shellArgument = (text) =>
+  /^\w[\w.@-]*$/.test(text) ? text : `${text.startsWith("-") ? "-- " : ""}'${text.replaceAll("'", "'\\''")}'`;
+
+// The dialog text and the request of each action. `warning` describes a risk. The default `role` is
+// admin, and the default `method` is POST. `successMessage` can be a function of the response. An
+// action that deletes its target has a `goneMessage`, so that its repetition is not a failure.
 const ACTIONS = {
   drain: ({ node }, { groups, nodes }) => {
     const needed = groupsDependingOn(node, groups, nodes).length;
@@ -39,18 +45,17 @@ const ACTIONS = {
   remove: ({ node }, status) => {
     const { holds } = status.nodes.find(({ id }) => id === node) ?? {};
     const isEmpty = !holds;
-    const isBlocked = !isEmpty && !canMoveFrom(node, status);
     return {
       label: "Remove",
       title: `Remove node ${node} permanently?`,
       description: isEmpty
         ? "The node has no replicas. It will be removed from the cluster and cannot rejoin by itself."
-        : `The node's ${count(holds, "replica")} will move to other nodes. When the node is empty, this page ` +
-          "offers to finish the removal. Until then, “Undrain” cancels it.",
-      warning: isBlocked ? "There are too few other nodes. No replica can move until you add a node." : "",
+        : `The cluster checks that the other nodes can take over, and then moves the node's ${count(holds, "replica")}. ` +
+          "When the node is empty, this page offers to finish the removal. Until then, “Undrain” cancels it.",
       path: `nodes/${node}/remove`,
       command: `heliograph cluster remove ${node} --wait`,
-      successMessage: isEmpty ? `Node ${node} was removed.` : `Node ${node} is being removed.`,
+      successMessage: ({ outcome }) => `Node ${node} ${outcome === "done" ? "was" : "is being"} removed.`,
+      goneMessage: `Node ${node} was already removed.`,
     };
   },
   rebalance: () => ({
@@ -79,7 +84,8 @@ const ACTIONS = {
     description: "Retry after you have fixed the cause. A message that fails again returns to this list.",
     path: `stuck/${message}/repeat`,
     command: `heliograph cluster dead-letters retry ${message}`,
-    successMessage: "The retry has started.",
+    successMessage: (response) =>
+      response.count ? `Retrying ${count(response.count, "message")}.` : "There were no dead letters to retry.",
   }),
   drop: ({ message }) => ({
     label: "Drop",
@@ -88,6 +94,7 @@ const ACTIONS = {
     path: `stuck/${message}/drop`,
     command: `heliograph cluster dead-letters drop ${message}`,
     successMessage: `Message ${message} was dropped.`,
+    goneMessage: `Message ${message} is no longer a dead letter.`,
   }),
   resetClock: () => ({
     label: "Reset",
@@ -96,17 +103,42 @@ const ACTIONS = {
     warning: "First check that the servers' clocks are right.",
     path: "clock/reset",
     command: "heliograph cluster clock reset",
-    successMessage: "The cluster's clock was reset.",
+    successMessage: (response) => `The cluster's clock was reset. That changed ${count(response.count, "shard")}.`,
   }),
   revokeInvitation: ({ id, name }) => ({
     label: "Revoke",
     role: "operator",
     title: `Revoke invitation ${name}?`,
-    description: "The link stops working. Devices that have already used it stay registered.",
+    description: "The link stops working for good. Devices that have already used it stay registered.",
     method: "DELETE",
     path: `invitations/${id}`,
     command: `heliograph devices revoke-invitation ${id}`,
     successMessage: "The invitation was revoked.",
+    goneMessage: "The invitation had already expired or been revoked.",
+  }),
+  ban: ({ device }) => ({
+    label: "Ban",
+    role: "operator",
+    title: `Ban device ${device}?`,
+    description:
+      "The ban applies to all devices of the same user. It withholds the messages and files that they have sent, " +
+      "and deletes nothing.",
+    warning: "Their API keys are revoked for good. After an unban, the devices must register again.",
+    path: "devices/ban",
+    body: { device, banned: true },
+    command: `heliograph devices ban ${shellArgument(device)}`,
+    successMessage: ({ withheld }) => `The device is banned. Withheld: ${count(withheld, "message")}.`,
+  }),
+  unban: ({ device }) => ({
+    label: "Unban",
+    role: "operator",
+    title: `Unban device ${device}?`,
+    description: "All devices of the same user may register again with their keys.",
+    warning: "The messages and files that the ban has withheld are delivered.",
+    path: "devices/ban",
+    body: { device, banned: false },
+    command: `heliograph devices unban ${shellArgument(device)}`,
+    successMessage: ({ withheld }) => `The ban is lifted. Released: ${count(withheld, "message")}.`,
   }),
   revokeToken: ({ name }) => ({
     label: "Revoke",
@@ -116,6 +148,7 @@ const ACTIONS = {
     path: `tokens/${encodeURIComponent(name)}`,
     command: `heliograph cluster tokens revoke ${name}`,
     successMessage: `Token ${name} was revoked.`,
+    goneMessage: `Token ${name} was already revoked.`,
   }),
   endSessions: () => ({
     label: "End sessions",
@@ -144,12 +177,31 @@ export function actionButtonOrRole(action, status, className) {
   return may(role) ? actionButton(action, status, className) : element("small", `needs the role ${role}`);
 }
 
+// Makes all views load their data again. `action` is the confirmed action, if there was one.
+export const announceChange = (action) => dispatchEvent(Object.assign(new Event("changed"), { action }));
+
+// Sends the request of an action, and returns the message for its success.
+async function perform({ path, method = "POST", body, successMessage, goneMessage }) {
+  try {
+    const response = await request(path, method, undefined, body);
+    return typeof successMessage === "string" ? successMessage : successMessage(response);
+  } catch (error) {
+    if (error.code === "not_found" && goneMessage) return goneMessage;
+    throw error;
+  }
+}
+
+// The dialog opens under the pointer, where the second half of a double click must not answer it.
+function ignoreRepeatedClick(click) {
+  if (click.detail < 2) return;
+  click.preventDefault();
+  click.stopPropagation();
+}
+
 export function confirm(action, status) {
   const dialog = $("#confirm");
-  const { label, title, description, warning, method, path, command, successMessage } = ACTIONS[action.type](
-    action,
-    status,
-  );
+  const definition = ACTIONS[action.type](action, status);
+  const { label, title, description, warning, command } = definition;
   const [submitButton, errorText] = [$(".submit", dialog), $(".error", dialog)];
   $("h2", dialog).textContent = title;
   $(".description", dialog).textContent = description;
@@ -159,21 +211,22 @@ export function confirm(action, status) {
   submitButton.textContent = label;
   submitButton.disabled = false;
   const submit = async () => {
+    // The dialog may be closed, or reopened for another action, before the response arrives.
+    const isShown = () => dialog.open && submitButton.onclick === submit;
     submitButton.disabled = true;
     errorText.textContent = "";
     try {
-      await request(path, method ?? "POST");
-      // The dialog may have been reopened for another action in the meantime.
-      if (submitButton.onclick === submit) dialog.close();
-      showToast(successMessage);
-      // Makes main.js refresh the status immediately.
-      dispatchEvent(new CustomEvent("changed", { detail: action }));
+      showToast(await perform(definition));
+      if (isShown()) dialog.close();
+      announceChange(action);
     } catch (error) {
-      if (submitButton.onclick === submit) errorText.textContent = capitalize(error.message);
+      if (!isShown()) return showToast(`${title.replace(/\?$/, "")}: ${explain(error)}`);
+      errorText.textContent = explain(error);
+      submitButton.disabled = false;
     }
-    if (submitButton.onclick === submit) submitButton.disabled = false;
   };
   submitButton.onclick = submit;
+  dialog.addEventListener("click", ignoreRepeatedClick, { capture: true });
   dialog.showModal();
 }
 

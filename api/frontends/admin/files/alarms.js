@@ -32,7 +32,7 @@ const IMPAIRING = [
 // to the runbook.
 const STEPS = {
   "clock-jump": (alarms) =>
-    alarms.every(({ detail }) => detail.includes("clock reset"))
+    alarms.every((alarm) => alarm.detail.includes("clock reset"))
       ? [
           {
             instruction: "If the servers' clocks are right, reset the cluster's clock:",
@@ -61,7 +61,7 @@ export function alarms(status, { alarmDefinitions }) {
     const { summary, runbook } = alarmDefinitions[kind] ?? UNKNOWN;
     const shards = unique(raised.filter(({ group }) => group > 0).map(({ group }) => group - 1));
     const scope = shards.length ? `, ${shards.length === 1 ? "shard" : "shards"} ${list(shards)}` : "";
-    const reports = unique(raised.map(({ detail }) => detail));
+    const reports = unique(raised.map((alarm) => alarm.detail));
     const omitted = reports.splice(MAX_REPORTS).length;
     if (omitted) reports.push(`Run \`heliograph cluster status\` to see ${omitted} more.`);
     return {

@@ -1,7 +1,8 @@
-// Renders the audit log, which is loaded when the operator opens its view.
+// Renders the audit log, which is loaded while its view is open.
 
 import { $, button, element, show } from "./elements.js";
 import { request } from "./api.js";
+import { explain } from "./errors.js";
 import { capitalize, count, formatTime } from "./format.js";
 import { whenShown } from "./navigation.js";
 
@@ -10,12 +11,14 @@ const RESULTS = { failure: "failed", denied: "denied", unknown: "outcome unknown
 
 // Increases with each request, so that responses to earlier requests are ignored.
 let generation = 0;
+// Whether the operator has asked for older entries, which a refresh would remove again.
+let showsOlder = false;
 
 const formatValue = (value) => (value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value));
 
 function render(entry) {
   const { time, actor, role, source, action, target, identity, old, result, reason, status, suppressed } = entry;
-  const name = capitalize(action.replaceAll(/[-_]/g, " "));
+  const name = capitalize((entry.effect ?? action).replaceAll(/[-_]/g, " ").replace(/\bca\b/, "CA"));
   const targets = [target, identity].filter(Boolean).map((text) => ` · ${text}`);
   const what = element("p", "", "", element("b", name), `${targets.join("")} `);
   if (RESULTS[result]) {
@@ -39,6 +42,7 @@ function render(entry) {
 // Shows `shown`, followed by the next page of older entries.
 async function load(shown = []) {
   const [container, ownGeneration] = [$("#audit-entries"), ++generation];
+  showsOlder = shown.length > 0;
   const query = new URLSearchParams({ limit: PAGE_ROWS });
   if ($("#audit select").value) query.set("category", $("#audit select").value);
   if (shown.length) query.set("before", shown.at(-1).position);
@@ -49,11 +53,13 @@ async function load(shown = []) {
     const list = all.length ? element("ul", "", "", ...all.map(render)) : element("p", "No entries yet.");
     show(container, list, ...(entries.length === PAGE_ROWS ? [button("Show older entries", () => load(all))] : []));
   } catch (error) {
-    if (ownGeneration === generation) show(container, element("p", error.message, "error"));
+    if (ownGeneration === generation) show(container, element("p", explain(error), "error"));
   }
 }
 
 export function watchAudit() {
-  whenShown($("#audit"), load);
+  whenShown($("#audit"), load, ["navigated", "changed"]);
+  // The node stores a record only after it has responded to the request.
+  whenShown($("#audit"), () => showsOlder || load(), ["polled"]);
   $("#audit select").onchange = () => load();
 }

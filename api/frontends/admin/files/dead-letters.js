@@ -21,8 +21,14 @@ function render({ id, kind, reason, since_ms, attempts, why }, status, now) {
   return row;
 }
 
-export function showDeadLetters({ messages, more, unheard }, status, now) {
+// `stuck` is null if the request for it has failed.
+export function showDeadLetters(stuck, status, now) {
   const retryAll = $("#retry-all");
+  if (!stuck) {
+    retryAll.hidden = true;
+    return show($("#dead-letters > div"), element("p", "The dead letters are unknown. The node did not report them."));
+  }
+  const { messages, more, unheard } = stuck;
   const { hidden: isDenied, onclick } = actionButton({ type: "repeat", message: "all" }, status);
   Object.assign(retryAll, { hidden: isDenied || !messages.length, onclick });
   const rendered = [];
@@ -32,7 +38,7 @@ export function showDeadLetters({ messages, more, unheard }, status, now) {
   }
   const hidden = Math.max(0, messages.length - MAX_ROWS) + more;
   if (hidden) rendered.push(element("p", `and ${format(hidden)} more`));
-  if (unheard.length) rendered.push(element("p", `Unknown for shards ${list(unheard)}, which have no leader.`));
+  if (unheard.length) rendered.push(element("p", `Unknown for shards ${list(unheard)}, which did not respond.`));
   if (!rendered.length) rendered.push(element("p", "There are no dead letters."));
   show($("#dead-letters > div"), ...rendered);
 }

@@ -1,9 +1,11 @@
 // Lists the devices that use the most storage. Finding them requires reading every device, so in a
 // large cluster the search continues only when the operator asks for it.
 
-import { $, element, show } from "./elements.js";
-import { request } from "./api.js";
-import { count, format, size } from "./format.js";
+import { $, button, element, show } from "./elements.js";
+import { nodeTime, request } from "./api.js";
+import { describeState, findDevice } from "./device.js";
+import { explain } from "./errors.js";
+import { count, format, formatTime, size } from "./format.js";
 import { whenShown } from "./navigation.js";
 
 // The delay between two pages of at most 1,000 devices. It leaves half of the operator's rate limit
@@ -36,23 +38,24 @@ async function load(limit, onProgress) {
 }
 
 function render(device) {
-  const states = [device.connected ? "connected" : "offline", device.banned && "banned"].filter(Boolean).join(", ");
   const amount = (number, bytes) => (number ? `${format(number)} (${size(bytes)})` : "–");
-  const name = element("th", device.device ?? device.pseudonym.slice(0, 12));
+  const id = device.device;
+  const name = element("th", "", "", id ? button(id, () => findDevice(id), "") : device.pseudonym.slice(0, 12));
   Object.assign(name, { scope: "row", title: device.pseudonym });
   const cells = [
     size(device.disk_bytes),
     amount(device.waiting_messages, device.waiting_bytes),
     amount(device.stored_messages, device.stored_bytes),
     amount(device.files, device.file_bytes),
-    states,
+    describeState(device),
   ];
   return element("tr", "", "", name, ...cells.map((text) => element("td", text)));
 }
 
 function renderTable() {
   const examined = count(loaded, "device");
-  const caption = next === null ? `${examined} in total.` : `Only the first ${examined} were examined.`;
+  const extent = next === null ? `${examined} in total.` : `Only the first ${examined} were examined.`;
+  const caption = `${extent} Last read on ${formatTime(nodeTime())}.`;
   if (!largest.length) return [element("p", caption)];
   const headings = ["Device", "Total", "Mailbox", "Outgoing", "Files", "Status"];
   const head = element("tr", "", "", ...headings.map((text) => Object.assign(element("th", text), { scope: "col" })));
@@ -67,26 +70,27 @@ function renderTable() {
 }
 
 async function search(limit) {
-  const [button, checkbox, container] = [$("#devices button"), $("#devices input"), $("#devices > div")];
-  if (button.disabled) return;
+  const [reload, checkbox, container] = [$("#devices header button"), $("#devices input"), $("#devices > div")];
+  if (reload.disabled) return;
   const focused = document.activeElement;
-  button.disabled = checkbox.disabled = true;
+  reload.disabled = checkbox.disabled = true;
   try {
     await load(limit, () => show(container, element("p", `Searching: ${count(loaded, "device")} examined.`)));
     show(container, ...renderTable());
   } catch (error) {
-    show(container, element("p", error.message, "error"));
+    show(container, element("p", explain(error), "error"));
   }
-  button.textContent = next === null ? "Reload" : "Continue";
-  button.disabled = checkbox.disabled = false;
+  reload.textContent = next === null ? "Reload" : "Continue";
+  reload.disabled = checkbox.disabled = false;
   // Disabling a control has removed its focus.
   if (document.activeElement === document.body) focused.focus();
 }
 
 export function watchDevices() {
   // The result of a long search is kept.
-  whenShown($("#devices"), () => loaded < MAX_UNASKED_DEVICES && search(MAX_UNASKED_DEVICES), ["navigated"]);
-  $("#devices button").onclick = () => search(Infinity);
+  const searchAgain = () => loaded < MAX_UNASKED_DEVICES && search(MAX_UNASKED_DEVICES);
+  whenShown($("#devices"), searchAgain, ["navigated", "changed"]);
+  $("#devices header button").onclick = () => search(Infinity);
   $("#devices input").onchange = () => {
     next = null;
     search(MAX_UNASKED_DEVICES);

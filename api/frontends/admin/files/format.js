@@ -3,6 +3,15 @@
 // Maximum number of nodes or shards that a sentence lists by name.
 const MAX_LISTED = 6;
 export const DAY = 86_400;
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+// The length of each unit in milliseconds, its name, and its plural if that differs.
+const TIME_UNITS = [
+  [DAY * 1000, "day", "days"],
+  [3_600_000, "h"],
+  [60_000, "min"],
+  [1000, "s"],
+  [1, "ms"],
+];
 
 export const { format } = new Intl.NumberFormat("en");
 
@@ -27,18 +36,30 @@ export const nodes = (ids, last) => `${ids.length === 1 || last === "or" ? "node
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 export function size(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  const unit = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), units.length - 1);
+  const unit = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), SIZE_UNITS.length - 1);
   const number = bytes / 1024 ** unit;
-  return `${number < 10 && unit > 0 ? Number(number.toFixed(1)) : Math.round(number)} ${units[unit]}`;
+  return `${number < 10 && unit > 0 ? Number(number.toFixed(1)) : Math.round(number)} ${SIZE_UNITS[unit]}`;
 }
 
-// Formats a duration in its largest unit, which is precise enough for an operator.
+// Formats a size without rounding, in the largest unit that divides it.
+export function exactSize(bytes) {
+  const unit = SIZE_UNITS.findLastIndex((_, index) => index === 0 || (bytes > 0 && bytes % 1024 ** index === 0));
+  return `${format(bytes / 1024 ** unit)} ${SIZE_UNITS[unit]}`;
+}
+
+// Formats a duration in milliseconds without rounding, such as "2 days 12 h".
+export function exactDuration(milliseconds) {
+  const parts = TIME_UNITS.flatMap(([length, ...names], index) => {
+    const number = Math.floor((milliseconds % (TIME_UNITS[index - 1]?.[0] ?? Infinity)) / length);
+    return number ? [count(number, names[0], names.at(-1))] : [];
+  });
+  return parts.join(" ") || "0 s";
+}
+
+// Formats an age or a remaining time in its two largest units, and at most to the second.
 export function formatDuration(seconds) {
-  if (seconds < 90) return `${Math.round(seconds)} s`;
-  if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
-  if (seconds < 2 * DAY) return `${Math.round(seconds / 3600)} h`;
-  return `${Math.round(seconds / DAY)} days`;
+  const step = seconds < 3600 ? 1 : seconds < DAY ? 60 : 3600;
+  return exactDuration(Math.round(seconds / step) * step * 1000);
 }
 
 // Formats Unix seconds as a date and time in the browser's time zone.
@@ -48,5 +69,4 @@ export const formatTime = (seconds) =>
 // Returns the whole days until `end`. The result is negative once `end` has passed.
 export const daysUntil = (end, now) => Math.floor((end - now) / DAY);
 
-export const formatExpiry = (end, now) =>
-  end < now ? "has expired" : `expires in ${count(daysUntil(end, now), "day")}`;
+export const formatExpiry = (end, now) => (end <= now ? "has expired" : `expires in ${formatDuration(end - now)}`);

@@ -37,8 +37,16 @@ export const groupsDependingOn = (node, groups, nodes = []) =>
     return isAvailable && voters.includes(node) && voters.filter((voter) => !mayStop(voter)).length < majority(group);
   });
 
-// Returns whether enough other nodes exist to take over this node's replicas.
+// Returns whether enough other nodes are in service to take over this node's replicas. A group can have
+// more voters than it needs: with five nodes, the metadata group has five.
 export function canMoveFrom(node, { nodes, groups }) {
-  const isCandidate = ({ id, state, liveness }) => id !== node && liveness === "live" && state === "active";
-  return nodes.filter(isCandidate).length >= Math.max(...groups.map(({ target }) => target.length));
+  const isCandidate = ({ id, state, liveness }) =>
+    id !== node && liveness === "live" && (state === "active" || state === "restarting");
+  return nodes.filter(isCandidate).length >= Math.max(...groups.map(({ configured_voters }) => configured_voters));
 }
+
+// Returns the numbers of nodes and shards that the status's totals leave out, because they did not report.
+export const unreported = ({ nodes, groups }) => ({
+  nodes: nodes.filter(({ state, traffic }) => state !== "invited" && !traffic).length,
+  shards: groups.filter(({ id, backlog }) => id > 0 && !backlog).length,
+});

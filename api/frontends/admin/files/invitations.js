@@ -1,10 +1,12 @@
 // Creates, lists and revokes the invitations with which users register.
 
 import { actionButton, showToast } from "./actions.js";
-import { request } from "./api.js";
+import { nodeTime, request } from "./api.js";
 import { $, button, element, show, withCode } from "./elements.js";
-import { DAY, capitalize, count, formatDuration } from "./format.js";
+import { explain } from "./errors.js";
+import { DAY, count, formatExpiry } from "./format.js";
 import { whenShown } from "./navigation.js";
+import { watchSecretForm } from "./secret-form.js";
 
 const ALLOWS_ANYONE = "Anyone can register without an invitation.";
 // A note for each value of the setting `registration` with which invitations do not control access.
@@ -20,8 +22,8 @@ export function showRegistration({ settings }) {
 }
 
 function render({ id, note, devices, registered, expires }) {
-  const left = formatDuration(Math.max(0, expires - Date.now() / 1000));
-  const facts = element("small", `${registered} of ${count(devices, "device")} registered, expires in ${left}`);
+  const expiry = formatExpiry(expires, nodeTime());
+  const facts = element("small", `${registered} of ${count(devices, "device")} registered, ${expiry}`);
   const name = note || id.slice(0, 8);
   const description = element("div", "", "", element("b", name), " ", facts);
   const actions = element("p", "", "actions", actionButton({ type: "revokeInvitation", id, name }));
@@ -35,7 +37,7 @@ async function load() {
     const rows = element("ul", "", "rows", ...invitations.sort((a, b) => b.expires - a.expires).map(render));
     show(container, invitations.length ? rows : element("p", "There are no invitations."));
   } catch (error) {
-    show(container, element("p", error.message, "error"));
+    show(container, element("p", explain(error), "error"));
   }
 }
 
@@ -50,39 +52,18 @@ async function copy(code) {
   }
 }
 
-function renderLink({ gateway, token }) {
+async function create({ note, devices, days }) {
+  const body = { note, devices: Number(devices), seconds: days * DAY };
+  const { id, gateway, token } = await request("invitations", "POST", undefined, body);
+  newId = id;
   const code = element("code", `${gateway}/invited/${token}`);
   const text = "Send this link to the person whom you invite. It is shown only once.";
-  const copyButton = button("Copy link", () => copy(code), "");
-  return [element("p", text), element("p", "", "actions", code, copyButton)];
-}
-
-async function create(form) {
-  const { note, devices, days } = Object.fromEntries(new FormData(form));
-  const [submitButton, result] = [$("button", form), $("#new-invitation")];
-  submitButton.disabled = true;
-  try {
-    const body = { note, devices: Number(devices), seconds: days * DAY };
-    const invitation = await request("invitations", "POST", undefined, body);
-    newId = invitation.id;
-    result.replaceChildren(...renderLink(invitation));
-    $("button", result).focus();
-    form.reset();
-    load();
-  } catch (error) {
-    show(result, element("p", capitalize(error.message), "error"));
-  }
-  submitButton.disabled = false;
+  return { text, parts: [code, button("Copy link", () => copy(code), "")] };
 }
 
 export function watchInvitations() {
-  const [section, form] = [$("#invitations"), $("#invitations form")];
-  // The list is updated asynchronously and devices keep registering, so it is polled.
-  whenShown(section, load, ["navigated", "polled"]);
+  whenShown($("#invitations"), load);
+  const dismiss = watchSecretForm($("#invitations form"), $("#new-invitation"), create);
   // A link that was revoked must not be copied.
-  addEventListener("changed", ({ detail }) => detail?.id === newId && show($("#new-invitation")));
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    create(form);
-  };
+  addEventListener("changed", ({ action }) => action?.id === newId && dismiss());
 }

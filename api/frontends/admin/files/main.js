@@ -7,15 +7,17 @@ import alarmDefinitions from "./alarm-definitions.js";
 import { isElecting } from "./availability.js";
 import { watchAudit } from "./audit.js";
 import { showDesired } from "./desired.js";
+import { watchDevice } from "./device.js";
 import { watchDevices } from "./devices.js";
 import { $, setText } from "./elements.js";
+import { explain } from "./errors.js";
 import { showVerdict } from "./findings.js";
 import { showRegistration, watchInvitations } from "./invitations.js";
 import { showMoves } from "./moves.js";
 import { showView, watchNavigation } from "./navigation.js";
 import { showOverview } from "./overview.js";
 import { showNodes, watchNodes } from "./nodes.js";
-import { request, token } from "./api.js";
+import { nodeTime, request, token } from "./api.js";
 import { forgetCaller, loadCaller, may, offerSignOn, takeSignOnError } from "./session.js";
 import { showSettings } from "./settings.js";
 import { highlightLedBy, showShards, watchShards } from "./shards.js";
@@ -33,12 +35,6 @@ const MIN_POLL_DELAY_MS = 500;
 // A status older than this is marked as stale.
 const STALE_AFTER_MS = 4500;
 
-const SIGN_IN_ERRORS = {
-  token_invalid: "The token is not valid for this cluster. Copy the whole line from the token file.",
-  token_missing: "The token is not valid for this cluster. Copy the whole line from the token file.",
-  rate_limited: "There were too many failed sign-in attempts. Wait a few seconds and try again.",
-};
-
 // The last status, the time at which it arrived, and the error of the last failed request.
 let last = null;
 let receivedAt = 0;
@@ -50,7 +46,7 @@ let timer;
 let generation = 0;
 
 function showAll(status, stuck, backup) {
-  const now = Date.now() / 1000;
+  const now = nodeTime();
   electionStartedAt = isElecting(status) ? (electionStartedAt ?? now) : null;
   const electionSeconds = electionStartedAt === null ? 0 : now - electionStartedAt;
   showVerdict(verdict(status, { stuck, backup, now, electionSeconds, alarmDefinitions }), status);
@@ -62,7 +58,7 @@ function showAll(status, stuck, backup) {
   showShards(status);
   showDesired(status);
   showMoves(status);
-  if (stuck) showDeadLetters(stuck, status, now);
+  showDeadLetters(stuck, status, now);
   showSettings(status);
   $("#zones").hidden = !status.zones;
   dispatchEvent(new Event("polled"));
@@ -94,6 +90,7 @@ async function refresh() {
     if (error.isAuthError) return signOut(token.get() ? "The token is no longer valid." : "Your session has ended.");
     lastError = error;
     showVerdict(errorVerdict(lastError, last), last);
+    showOverview(null);
   }
   showAge();
   if (!document.hidden)
@@ -105,32 +102,31 @@ function showAge() {
   const age = Date.now() - receivedAt;
   const isStale = age > STALE_AFTER_MS;
   $("#console").dataset.old = Boolean(lastError) || isStale;
-  const when = isStale ? `${formatDuration(age / 1000)} ago (no recent response)` : "just now";
-  setText($("#updated"), `Reported by node ${last.answered_by} ${when}`);
+  const when = lastError || isStale ? `${formatDuration(age / 1000)} ago (no recent response)` : "just now";
+  setText($("#updated"), `Reported by node ${last.answered_by}, ${when}`);
 }
 
-function signIn(message = "") {
-  const [view, input] = [$("#sign-in"), $("#token")];
-  const [form, errorText] = [$("form", view), $(".error", view)];
-  view.hidden = false;
-  errorText.textContent = message;
-  input.focus();
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    const button = $("button", form);
-    button.disabled = true;
-    const candidate = input.value.trim();
-    try {
-      await request("whoami", "GET", candidate);
-      token.set(candidate);
-      input.value = "";
-      start();
-    } catch (error) {
-      errorText.textContent = SIGN_IN_ERRORS[error.code] ?? error.message;
-      input.select();
-    }
-    button.disabled = false;
-  };
+function showSignIn(message) {
+  $("#sign-in").hidden = false;
+  $("#sign-in .error").textContent = message;
+  $("#token").focus();
+  $("#token").select();
+}
+
+// Signs in with a token, which the node records in the audit log.
+async function signIn(candidate) {
+  const button = $("#sign-in form button");
+  button.disabled = true;
+  try {
+    await request("session", "POST", candidate);
+    token.set(candidate);
+    $("#token").value = "";
+    start();
+  } catch (error) {
+    if ($("#console").hidden) showSignIn(explain(error));
+    else showToast(explain(error));
+  }
+  button.disabled = false;
 }
 
 function signOut(message) {
@@ -147,7 +143,7 @@ async function endSession() {
   try {
     if (!token.get()) await request("session", "DELETE");
   } catch (error) {
-    if (!error.isAuthError) return showToast(`You are still signed in. ${error.message}`);
+    if (!error.isAuthError) return showToast(`You are still signed in. ${explain(error)}`);
   }
   signOut();
 }
@@ -167,26 +163,32 @@ function start() {
   refresh();
 }
 
-// Takes the token from a link such as the one that `heliograph dev` prints. Browsers do not send
-// the fragment to the server, and it is removed from the address bar at once.
-function takeTokenFromLink() {
+// Signs in with the token of a link such as the one that `heliograph dev` prints, and returns whether
+// there is one. Browsers do not send the fragment to the server, and it is removed from the address
+// bar at once.
+function signInFromLink() {
   const linked = new URLSearchParams(location.hash.slice(1)).get("token");
   if (!linked) return false;
-  token.set(linked);
   history.replaceState(null, "", location.pathname);
+  signIn(linked);
   return true;
 }
 
-takeTokenFromLink();
-addEventListener("hashchange", () => takeTokenFromLink() && start());
+const hasLink = signInFromLink();
+addEventListener("hashchange", signInFromLink);
 watchNavigation();
 watchInvitations();
 watchTraffic();
 watchNodes();
 watchShards();
+watchDevice();
 watchDevices();
 watchAudit();
 watchTokens();
+$("#sign-in form").onsubmit = (event) => {
+  event.preventDefault();
+  signIn($("#token").value.trim());
+};
 $("#sign-out").onclick = endSession;
 addEventListener("changed", refresh);
 document.addEventListener("visibilitychange", () => {
@@ -195,5 +197,6 @@ document.addEventListener("visibilitychange", () => {
 setInterval(showAge, 1000);
 const signInMessage = takeSignOnError() ?? sessionStorage.getItem("sign-out-reason") ?? "";
 sessionStorage.removeItem("sign-out-reason");
-if (token.get() || ((await offerSignOn()) && (await hasSession()))) start();
-else if ($("#console").hidden) signIn(signInMessage);
+if (hasLink) offerSignOn();
+else if (token.get() || ((await offerSignOn()) && (await hasSession()))) start();
+else if ($("#console").hidden) showSignIn(signInMessage);

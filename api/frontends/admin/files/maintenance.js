@@ -80,7 +80,8 @@ export function deadLetters(_, { stuck }) {
     { instruction: "Read why they fail:", link: "#dead-letters" },
     { instruction: "After you have fixed the cause:", action: { type: "repeat", message: "all" } },
   ];
-  const label = `${count(number, "dead letter")} ${number === 1 ? "needs" : "need"} a decision`;
+  const bound = stuck.unheard.length ? "at least " : "";
+  const label = `${bound}${count(number, "dead letter")} ${number === 1 ? "needs" : "need"} a decision`;
   return {
     severity: "warning",
     label,
@@ -137,13 +138,14 @@ function describeLeaving(node, status) {
     const steps = [{ instruction: "Finish the removal, then stop the node's process:", action, isPrimary: true }];
     return { severity: "info", label: `node ${id} has no replicas left`, text: "", steps };
   }
-  if (canMoveFrom(id, status)) {
+  const isMoving = status.moves.some(({ removing }) => removing.some((replica) => replica.node === id));
+  if (isMoving || canMoveFrom(id, status)) {
     const text = `${count(holds, "replica")} must still move to other nodes.`;
     return { severity: "info", label: `node ${id} is leaving`, text, steps: undrain };
   }
-  const text = "There are too few other nodes to take its replicas.";
+  const text = "Too few other nodes are in service to take its replicas.";
   const steps = [
-    { instruction: "Add a node first:", command: "heliograph cluster join ID --address HOST:7400" },
+    { instruction: "Start or undrain the other nodes, or add a node:", command: "heliograph cluster join ID --address HOST:7400" },
     ...undrain,
   ];
   const runbook = "runbooks/HeliographDesiredStateNotReached";

@@ -12,8 +12,8 @@ function describe({ group, adding, removing, behind_entries }, groups) {
   const isReseed = to.length && to.every((node) => from.includes(node));
   const path = [from.length && `from ${nodes(from)}`, to.length && `to ${nodes(to)}`].filter(Boolean).join(" ");
   const behind = behind_entries === null ? "not started" : `${count(behind_entries, "entry", "entries")} behind`;
-  const detail = !to.length ? "" : behind_entries === 0 ? ", caught up" : `, ${behind}`;
-  return [name, isReseed ? `is being re-seeded on ${nodes(to)}${detail}` : `${path}${detail}`];
+  const text = !to.length ? "" : behind_entries === 0 ? ", caught up" : `, ${behind}`;
+  return [name, isReseed ? `is being re-seeded on ${nodes(to)}${text}` : `${path}${text}`];
 }
 
 function renderProgress({ under_way, done, to_do }) {
@@ -30,8 +30,8 @@ export function showMoves(status) {
   const isIdle = !moves.length && !(progress?.under_way || progress?.to_do);
   if (isIdle) return show($("#moves > div"), element("p", "No replicas are moving."));
   const rows = moves.slice(0, MAX_ROWS).map((move) => {
-    const [name, detail] = describe(move, groups);
-    const row = element("li", "", "", element("b", name), ` ${detail}`);
+    const [name, text] = describe(move, groups);
+    const row = element("li", "", "", element("b", name), ` ${text}`);
     row.id = `move-${move.group}`;
     return row;
   });

@@ -9,9 +9,19 @@ import { may } from "./session.js";
 let current = null;
 
 // Calls `load` after each of `events` while `section` is shown. By default, these are the opening of
-// its view and each change that the operator makes.
-export function whenShown(section, load, events = ["navigated", "changed"]) {
-  for (const type of events) addEventListener(type, () => current?.contains(section) && !section.hidden && load());
+// its view, each change that the operator makes, and each poll. A poll waits for the previous calls.
+export function whenShown(section, load, events = ["navigated", "changed", "polled"]) {
+  let running = 0;
+  const run = async ({ type }) => {
+    if (!current?.contains(section) || section.hidden || (type === "polled" && running)) return;
+    running++;
+    try {
+      await load();
+    } finally {
+      running--;
+    }
+  };
+  for (const type of events) addEventListener(type, run);
 }
 
 // Returns the link in the navigation that opens `view`. The links are in the order of the views.

@@ -51,14 +51,14 @@ function renderReplicas(group) {
     return [node, `${role}${lag}${problem ? `, ${problem.reason}` : ""}`];
   });
   const learners = group.learners.map((learner) => [learner.replica.node, `learner${formatLag(learner)}`]);
-  const rendered = [...held, ...learners].map(([node, detail]) =>
-    element("li", "", "", element("b", `Node ${node}`), ` ${detail}`),
+  const rendered = [...held, ...learners].map(([node, text]) =>
+    element("li", "", "", element("b", `Node ${node}`), ` ${text}`),
   );
   return element("ul", "", "", ...rendered);
 }
 
-function describeBacklog({ backlog }) {
-  if (!backlog) return "";
+function describeBacklog({ id, backlog }) {
+  if (!backlog) return id === 0 ? "" : " The number of waiting messages is unknown.";
   if (!backlog.messages) return " No messages are waiting.";
   const age = formatDuration(backlog.oldest_age_seconds);
   return ` Waiting: ${count(backlog.messages, "message")} (${size(backlog.bytes)}), the oldest for ${age}.`;

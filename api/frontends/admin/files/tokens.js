@@ -1,14 +1,18 @@
-// Lists, creates and revokes named tokens. The list is loaded when an admin opens its view.
+// Lists, creates and revokes named tokens. The list is loaded while its view is open.
 
 import { actionButton } from "./actions.js";
-import { request } from "./api.js";
+import { nodeTime, request } from "./api.js";
 import { $, element, show } from "./elements.js";
-import { DAY, capitalize, formatDuration } from "./format.js";
+import { explain } from "./errors.js";
+import { DAY, formatExpiry } from "./format.js";
 import { whenShown } from "./navigation.js";
+import { watchSecretForm } from "./secret-form.js";
+
+// The name of the token whose secret is shown.
+let newName = null;
 
 function render({ name, role, created_by, expires }) {
-  const left = expires - Date.now() / 1000;
-  const expiry = expires === null ? "never expires" : left > 0 ? `expires in ${formatDuration(left)}` : "has expired";
+  const expiry = expires === null ? "never expires" : formatExpiry(expires, nodeTime());
   const facts = element("small", `created by ${created_by}, ${expiry}`);
   const description = element("div", "", "", element("b", name), ` ${role} `, facts);
   const actions = element("p", "", "actions", actionButton({ type: "revokeToken", name }));
@@ -22,32 +26,21 @@ async function load() {
     const rows = element("ul", "", "rows", ...tokens.map(render));
     show(container, tokens.length ? rows : element("p", "There are no named tokens."));
   } catch (error) {
-    show(container, element("p", error.message, "error"));
+    show(container, element("p", explain(error), "error"));
   }
 }
 
-async function create(form) {
-  const { name, role, days } = Object.fromEntries(new FormData(form));
-  const [button, result] = [$("button", form), $("#new-token")];
-  button.disabled = true;
-  try {
-    const { token } = await request("tokens", "POST", undefined, { name, role, ttl_seconds: days ? days * DAY : null });
-    show(result, element("p", `Copy the token ${name} now. It is shown only once.`), element("code", token));
-    form.reset();
-    dispatchEvent(new Event("changed"));
-  } catch (error) {
-    show(result, element("p", capitalize(error.message), "error"));
-  }
-  button.disabled = false;
+async function create({ name, role, days }) {
+  const { token } = await request("tokens", "POST", undefined, { name, role, ttl_seconds: days ? days * DAY : null });
+  newName = name;
+  return { text: `Copy the token ${name} now. It is shown only once.`, parts: [element("code", token)] };
 }
 
 export function watchTokens() {
-  const form = $("#tokens form");
   whenShown($("#tokens"), load);
-  addEventListener("navigated", () => show($("#new-token")));
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    create(form);
-  };
+  const dismiss = watchSecretForm($("#tokens form"), $("#new-token"), create);
+  addEventListener("navigated", dismiss);
+  // A token that was revoked must not be copied.
+  addEventListener("changed", ({ action }) => action?.type === "revokeToken" && action.name === newName && dismiss());
   $("#end-sessions").onclick = actionButton({ type: "endSessions" }).onclick;
 }

@@ -3,6 +3,7 @@
 import { renderChart } from "./chart.js";
 import { $, setText, show } from "./elements.js";
 import { compact, count, formatDuration, formatLatency, size } from "./format.js";
+import { unreported } from "./groups.js";
 
 // The time axis grows from the minimum to the maximum as samples arrive.
 const MIN_SPAN_MS = 60_000;
@@ -63,9 +64,8 @@ function render() {
 }
 
 // Returns a sentence that names the parts of the cluster that the charts leave out.
-function describeGaps({ nodes, groups }) {
-  const missingNodes = nodes.filter(({ state, traffic }) => state !== "invited" && !traffic).length;
-  const missingShards = groups.filter(({ id, backlog }) => id > 0 && !backlog).length;
+function describeGaps(status) {
+  const { nodes: missingNodes, shards: missingShards } = unreported(status);
   const gaps = [
     missingNodes && `the traffic of ${count(missingNodes, "node")}`,
     missingShards && `the waiting messages of ${count(missingShards, "shard")}`,

@@ -11,6 +11,7 @@
 
 import { alarms, isImpaired } from "./alarms.js";
 import { MAX_ELECTION_SECONDS, down, drained, isElecting, leaderless, zoneFailures } from "./availability.js";
+import { SILENT, explain } from "./errors.js";
 import { hostOf, isDrained, lowOnDisk } from "./node-state.js";
 import { backups, certificates, corrupt, full, leaving, moving, unready, upgrade, deadLetters } from "./maintenance.js";
 import { capitalize, count, list } from "./format.js";
@@ -100,20 +101,20 @@ export function errorVerdict(error, last) {
     headline,
     findings: [{ severity: "critical", label, text, steps, runbook }],
   });
-  if (error.code === "not_ready") {
+  if (error.problem?.reason === "not_bootstrapped" && !last) {
     const text = "Check that the data volumes are mounted. The log of each node says what the node is waiting for.";
     return critical(
-      "The cluster has not been bootstrapped yet.",
-      "the cluster is waiting for its initial members",
+      "This node is not part of a cluster.",
+      "the node is waiting for the cluster's members, or was removed",
       text,
     );
   }
   const name = last ? `node ${last.answered_by}` : "the node";
-  if (error.code !== "silent") {
+  if (error.code !== SILENT) {
     return critical(
       `${capitalize(name)} cannot report the cluster status.`,
       "the status request failed",
-      error.message,
+      explain(error),
     );
   }
   const others = last?.nodes.filter(({ id, liveness }) => id !== last.answered_by && liveness === "live") ?? [];
@@ -123,9 +124,13 @@ export function errorVerdict(error, last) {
   );
   const steps = [{ instruction: "Restart the node on its host:", command: "systemctl start heliograph" }];
   if (consoles) steps.unshift({ instruction: `Open the console of ${consoles}.` });
-  const text = "Other healthy nodes keep serving clients. The information in this console is out of date.";
+  const impact =
+    last && !consoles
+      ? "No other node was reachable at the last report. If all nodes are down, no messages are accepted or delivered."
+      : "It is unknown whether other nodes are serving clients.";
+  const text = `${impact} The information in this console is out of date.`;
   return critical(
-    `${capitalize(name)}, which serves this page, is not responding.`,
+    `${capitalize(name)}, which serves this page, is not responding. The cluster's state is unknown.`,
     "the node is down or unreachable from your network",
     text,
     steps,

@@ -26,7 +26,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "maintenance.js" "moves.js" "node-state.js" "nodes.js" "settings.js" "shards.js" "verdict.js"
     "chart.js" "node-rows.js" "traffic.js"
     "session.js" "tokens.js" "zones.js" "alarms.js" "invitations.js" "markdown.js" "navigation.js"
-    "overview.js" "runbooks.js"
+    "overview.js" "runbooks.js" "errors.js" "device.js" "secret-form.js"
 };
 
 /// JavaScript modules that export data from other parts of the project.
@@ -68,11 +68,16 @@ fn file(path: &str) -> Result<HttpResponse, Problem> {
 /// Returns the data that tells `settings.js` how to show each cluster setting.
 fn setting_definitions() -> Value {
     let definitions = DEFINITIONS.iter().map(|definition| {
-        let unit = match definition.allowed {
-            Allowed::Range { unit, .. } => Some(unit),
-            _ => None,
+        let (unit, can_be_unlimited) = match definition.allowed {
+            Allowed::Range { unit, can_be_unlimited, .. } => (Some(unit), can_be_unlimited),
+            _ => (None, false),
         };
-        json!({ "name": definition.name(), "summary": definition.summary(), "unit": unit })
+        json!({
+            "name": definition.name(),
+            "summary": definition.summary(),
+            "unit": unit,
+            "canBeUnlimited": can_be_unlimited,
+        })
     });
     definitions.collect()
 }

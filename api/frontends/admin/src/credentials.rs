@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::deadline::deadline;
+use crate::{deadline::deadline, reason::Reason};
 
 pub(crate) const CREDENTIALS: EntityKind = EntityKind(43);
 /// Maximum number of named tokens. Together with the sessions, they fit in one read.
@@ -209,7 +209,7 @@ impl Credentials {
             return Ok(found);
         }
         stale().map(Some).ok_or_else(|| {
-            Problem::from(codes::NOT_READY).detail(
+            Reason::CredentialUnverified.add_to(codes::NOT_READY.into()).detail(
                 "This node cannot verify named tokens and sessions, because it cannot reach a \
                  quorum. The request had no effect. Use another node, or the token from \
                  `admin.token-file`, which works without a quorum.",
@@ -334,10 +334,13 @@ enum WriteError {
 
 impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
-        match error {
-            WriteError::Txn(error) => error.into(),
-            conflict => Self::from(codes::CONFLICT).detail(conflict.to_string()),
-        }
+        let reason = match error {
+            WriteError::Txn(error) => return error.into(),
+            WriteError::NameTaken(_) => Reason::TokenNameTaken,
+            WriteError::TooManyTokens => Reason::TooManyTokens,
+            WriteError::Revoked => Reason::CredentialRevoked,
+        };
+        reason.add_to(codes::CONFLICT.into()).detail(error.to_string())
     }
 }
 

@@ -4,6 +4,8 @@ use heliograph_admin_wire::ChangeResponse;
 use heliograph_cluster_api::admin::AdminError;
 use heliograph_server::{FieldError, Problem, codes, problems};
 
+use crate::reason::Reason;
+
 problems!(pub(crate) ClusterProblems: codes::NOT_READY, codes::UNAVAILABLE);
 problems!(pub(crate) ChangeProblems: codes::CONFLICT, codes::NOT_READY, codes::UNAVAILABLE);
 
@@ -36,5 +38,9 @@ pub(super) fn to_problem(error: AdminError) -> Problem {
         }
         _ => codes::CONFLICT,
     };
-    Problem::from(code).detail(error.to_string())
+    let problem = Problem::from(code).detail(error.to_string());
+    match Reason::of(&error) {
+        Some(reason) => reason.add_to(problem),
+        None => problem,
+    }
 }

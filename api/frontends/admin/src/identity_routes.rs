@@ -130,6 +130,19 @@ pub(crate) async fn revoke_all_tokens(
     Ok(Json(CountOutcome::done(credentials.delete(Kind::Token, |_, _| true).await?)))
 }
 
+/// Record a sign-in to the console with a token.
+///
+/// The request only adds a record to the audit log. It starts no session, so later requests still
+/// need the token.
+#[utoipa::path(
+    post, path = "/admin/v1/session", operation_id = "signIn", tag = "access",
+    security(("admin_token" = ["viewer"])),
+    responses((status = 200, description = "The caller", body = Caller)),
+)]
+pub(crate) async fn sign_in(Extension(caller): Extension<Caller>) -> Json<Caller> {
+    Json(caller)
+}
+
 /// Sign out of the console.
 ///
 /// Ends the session of the request's cookie.

@@ -9,6 +9,7 @@
 //! - `console` and `runbooks`: the web console, served on the same port, and its help pages.
 //! - `backup` and `last_backup`: backup endpoints and the time of the last backup.
 //! - `audit`: the audit log.
+//! - `error` and `reason`: the problem documents of failed requests.
 //! - [`ClusterCa`]: the CA that nodes use to renew their certificates.
 //! - [`AdminToken`]: the token from `admin.token-file`, which works without a quorum.
 //!
@@ -74,6 +75,7 @@ mod last_backup;
 mod metrics;
 mod oidc;
 mod prometheus;
+mod reason;
 mod routes;
 mod runbooks;
 mod secrets;
@@ -84,5 +86,6 @@ pub use ca::{CaCheck, ClusterCa};
 pub use metrics::METRICS;
 pub use oidc::OidcConfig;
 pub use prometheus::RenderMetrics;
+pub use reason::PROBLEM_REASONS;
 pub use routes::{AdminFrontend, entity_handlers};
 pub use token::{AdminToken, AdminTokenError};

@@ -65,7 +65,7 @@ impl AdminFrontend {
                 routes!(identity::list_tokens, identity::create_token, identity::revoke_all_tokens),
             )
             .add("admin_tokens", &credentials, routes!(identity::revoke_token))
-            .add("admin_sessions", &credentials, routes!(identity::sign_out))
+            .add("admin_sessions", &credentials, routes!(identity::sign_in, identity::sign_out))
             .add("admin_sessions", &credentials, routes!(identity::end_sessions));
     }
 }

@@ -56,7 +56,7 @@ fn row(entry: &AuditEntry) -> Vec<String> {
         cell(entry.actor.as_deref()),
         cell(entry.role.map(|role| role.name())),
         cell(entry.source.as_deref()),
-        entry.action.clone(),
+        entry.effect.as_ref().unwrap_or(&entry.action).clone(),
         if target.is_empty() { cell(None) } else { sanitize(&target.join(" ")) },
         entry.result.name().to_owned(),
         sanitize(&details.into_iter().flatten().collect::<Vec<_>>().join(", ")),

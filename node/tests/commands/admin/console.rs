@@ -28,6 +28,40 @@ fn interop_console_shows_problems_and_remedies_in_browser() {
     assert_eq!(output, "console checks passed");
 }
 
+/// Runs a script that takes the file `cluster.json` of a new cluster and `args`.
+fn check_in_browser(script: &str, nodes: u16, args: &[&str]) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), nodes);
+    dev.wait_until_ready();
+    let cluster = dir.path().join("cluster.json");
+    let args = [&[cluster.to_str().unwrap()], args].concat();
+    assert_eq!(run_script("node", script, &args, Path::new("")), "passed");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_console_actions_are_safe_to_repeat_and_explain_refusals() {
+    check_in_browser("console_truth.mjs", 1, &["one-node", env!("CARGO_BIN_EXE_heliograph")]);
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_console_removes_one_of_five_nodes_without_false_warning() {
+    check_in_browser("console_truth.mjs", 5, &["removal"]);
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_console_says_what_is_unknown_while_nodes_are_dead() {
+    check_in_browser("console_truth.mjs", 5, &["failures"]);
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_every_prefilled_example_of_the_api_reference_works() {
+    check_in_browser("api_examples.mjs", 1, &[]);
+}
+
 /// The script runs the identity provider, and a load balancer that sends each request to the next
 /// node.
 #[test]

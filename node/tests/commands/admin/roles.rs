@@ -16,8 +16,8 @@ use crate::{
 const OPERATIONS: [(&str, &str); 3] = [
     (
         "viewer",
-        "getClusterStatus listPendingIssues getLastBackup getCaStatus whoami signOut listSecrets \
-         getMetrics mesh_list_gateways mesh_get_gateway",
+        "getClusterStatus listPendingIssues getLastBackup getCaStatus whoami signIn signOut \
+         listSecrets getMetrics mesh_list_gateways mesh_get_gateway",
     ),
     ("backup", "startBackup waitForSnapshot readSnapshotChunk readBlobChunk recordBackup"),
     (

@@ -6,9 +6,11 @@
 //! - [`record`]: decides which requests are recorded, and formats the log line.
 //! - [`backlog`]: the records that are not stored yet.
 //! - [`store`]: the replicated rows.
+//! - [`effect`]: tells an unban from a ban, and a dry run from a change.
 //! - [`values`]: looks up the old values of changes to the cluster.
 
 mod backlog;
+mod effect;
 mod record;
 mod store;
 pub(crate) mod values;
@@ -34,7 +36,10 @@ use metrics::counter;
 use tokio::time::{Instant, sleep};
 
 use self::backlog::Backlog;
-pub(crate) use self::{record::SIGN_IN, store::AUDIT};
+pub(crate) use self::{
+    record::{SIGN_IN, TOKEN_SIGN_IN},
+    store::AUDIT,
+};
 use crate::{
     error::ClusterProblems,
     metrics::{AUDIT_UNSTORED, DENIED_REQUESTS},
@@ -46,6 +51,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// unknown callers share one limit, so they can add at most 4 MB to a node's log per day.
 const DENIAL_RATE: Rate = Rate { per_second: 1, burst: 200 };
 const DENIAL_COST: u32 = 10;
+/// With [`SIGN_IN_COST`], allows each token a burst of 20 sign-in records, and then one in 10
+/// minutes. A viewer's token then needs a week to push the other sign-ins out of the cluster's log.
+const SIGN_IN_RATE: Rate = Rate { per_second: 1, burst: 12_000 };
+const SIGN_IN_COST: u32 = 600;
 
 /// The destination of a node's audit records, besides the cluster.
 #[derive(Clone, Debug)]
@@ -63,10 +72,35 @@ pub(crate) struct AuditLog {
     backlog: Arc<Backlog>,
     output: Option<AuditOutput>,
     env: Env,
-    /// Limits the denied records of each actor.
-    denials: RateLimiter<Option<String>>,
-    /// The numbers of denied requests that were left out, for known and for unknown callers.
-    suppressed: [AtomicU64; 2],
+    /// The denied requests of known callers, and those of unknown callers.
+    denials: [Throttle; 2],
+    token_sign_ins: Throttle,
+}
+
+/// Limits the records that each actor can cause without the right to change anything.
+struct Throttle {
+    actors: RateLimiter<Option<String>>,
+    rate: Rate,
+    cost: u32,
+    /// The number of records that were left out since the last one.
+    suppressed: AtomicU64,
+}
+
+impl Throttle {
+    fn new(rate: Rate, cost: u32) -> Self {
+        Self { actors: RateLimiter::new(), rate, cost, suppressed: AtomicU64::new(0) }
+    }
+
+    /// Returns `entry` with the number of omitted records, or `None` if it must be left out too.
+    fn admit(&self, entry: AuditEntry) -> Option<AuditEntry> {
+        let now = Instant::now();
+        if !self.actors.would_allow(&entry.actor, self.cost, self.rate, now) {
+            self.suppressed.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
+        self.actors.overdraw(&entry.actor, self.cost, self.rate, now);
+        Some(AuditEntry { suppressed: self.suppressed.swap(0, Ordering::Relaxed), ..entry })
+    }
 }
 
 impl AuditLog {
@@ -78,25 +112,26 @@ impl AuditLog {
     ) -> (Self, impl Future<Output = ()> + Send) {
         let backlog = Arc::new(Backlog::open(output.as_ref().map(|it| it.backlog_file.clone())));
         let write = Writer { entities, backlog: Arc::clone(&backlog) }.run();
-        let (denials, suppressed) = (RateLimiter::new(), Default::default());
-        (Self { backlog, output, env, denials, suppressed }, write)
+        let denials = std::array::from_fn(|_| Throttle::new(DENIAL_RATE, DENIAL_COST));
+        let token_sign_ins = Throttle::new(SIGN_IN_RATE, SIGN_IN_COST);
+        (Self { backlog, output, env, denials, token_sign_ins }, write)
     }
 
     /// Records a request, if it is a change, a sign-in or a denied attempt.
     pub(crate) fn record(&self, event: AuditEvent<'_>) {
-        let Some(mut entry) = record::entry(event) else { return };
-        if entry.result == AuditResult::Denied {
+        let is_token_sign_in = event.operation.is_some_and(|it| it.id == TOKEN_SIGN_IN);
+        let Some(entry) = record::entry(event) else { return };
+        let admitted = if entry.result == AuditResult::Denied {
             counter!(DENIED_REQUESTS, "category" => entry.category.name()).increment(1);
-            let suppressed = &self.suppressed[usize::from(entry.actor.is_none())];
-            let now = Instant::now();
-            if !self.denials.would_allow(&entry.actor, DENIAL_COST, DENIAL_RATE, now) {
-                suppressed.fetch_add(1, Ordering::Relaxed);
-                return;
-            }
-            self.denials.overdraw(&entry.actor, DENIAL_COST, DENIAL_RATE, now);
-            entry.suppressed = suppressed.swap(0, Ordering::Relaxed);
+            self.denials[usize::from(entry.actor.is_none())].admit(entry)
+        } else if is_token_sign_in {
+            self.token_sign_ins.admit(entry)
+        } else {
+            Some(entry)
+        };
+        if let Some(entry) = admitted {
+            self.write(entry);
         }
-        self.write(entry);
     }
 
     /// Records each node that this node admits without a join token. Never returns.
@@ -190,7 +225,11 @@ pub(crate) async fn list(
     State(entities): State<Entities>,
     Query(query): Query<AuditQuery>,
 ) -> Result<Json<AuditEntries>, Problem> {
-    Ok(Json(AuditEntries { entries: store::read(&entities, query).await? }))
+    let mut entries = store::read(&entities, query).await?;
+    for entry in &mut entries {
+        entry.effect = effect::effect(entry);
+    }
+    Ok(Json(AuditEntries { entries }))
 }
 
 #[cfg(test)]
@@ -203,23 +242,35 @@ mod tests {
 
     use super::*;
 
+    fn record_request(log: &AuditLog, id: &str, actor: Option<&str>, denial: Option<&'static str>) {
+        log.record(AuditEvent {
+            operation: Some(&HttpOperation { id: id.into(), ..HttpOperation::default() }),
+            is_change: true,
+            source: Some(Ipv4Addr::LOCALHOST.into()),
+            peer: Ipv4Addr::LOCALHOST.into(),
+            params: Vec::new(),
+            status: None,
+            fields: AuditFields { actor: actor.map(Into::into), denial, ..Default::default() },
+        });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_sign_ins_with_one_token_is_counted_and_spares_other_tokens() {
+        let (log, _writer) =
+            AuditLog::new(heliograph_testkit::cluster().entities, Env::system(), None);
+        (0..1000).for_each(|_| record_request(&log, TOKEN_SIGN_IN, Some("token:viewer"), None));
+        record_request(&log, TOKEN_SIGN_IN, Some("token:on-call"), None);
+        let entries = log.backlog.entries();
+        assert_eq!(entries.len(), 21);
+        let AuditEntry { category, action, suppressed, .. } = &entries[20];
+        assert_eq!((*category, &**action, *suppressed), (AuditCategory::Session, "sign-in", 980));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn flood_of_denied_requests_is_counted_and_spares_other_records() {
-        let backlog = Arc::<Backlog>::default();
-        let (denials, suppressed) = (RateLimiter::new(), Default::default());
-        let log = AuditLog { backlog, output: None, env: Env::system(), denials, suppressed };
-        let operation = HttpOperation { id: "rebalance".into(), ..HttpOperation::default() };
-        let record = |actor: Option<&str>, denial| {
-            log.record(AuditEvent {
-                operation: Some(&operation),
-                is_change: true,
-                source: Some(Ipv4Addr::LOCALHOST.into()),
-                peer: Ipv4Addr::LOCALHOST.into(),
-                params: Vec::new(),
-                status: None,
-                fields: AuditFields { actor: actor.map(Into::into), denial, ..Default::default() },
-            });
-        };
+        let (log, _writer) =
+            AuditLog::new(heliograph_testkit::cluster().entities, Env::system(), None);
+        let record = |actor, denial| record_request(&log, "rebalance", actor, denial);
         (0..1000).for_each(|_| record(None, Some("credential_invalid")));
         record(Some("token:ci"), Some("role_too_low"));
         assert_eq!(log.backlog.entries().len(), 21);

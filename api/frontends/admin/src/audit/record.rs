@@ -8,8 +8,10 @@ use heliograph_server::{AuditEvent, AuditFields};
 use serde::Serialize;
 use serde_json::Value;
 
-/// The route name and action of the request that completes a sign-in.
+/// The route name and action of the request that completes a single sign-on.
 pub(crate) const SIGN_IN: &str = "sign_in";
+/// The id of the operation with which the console reports a sign-in with a token.
+pub(crate) const TOKEN_SIGN_IN: &str = "signIn";
 /// Operations that are recorded only if they are denied. They only read data, and each backup calls
 /// them many times.
 const BACKUP_READS: [&str; 4] =
@@ -73,7 +75,7 @@ fn category(event: &AuditEvent<'_>) -> Option<AuditCategory> {
     match operation.id.as_str() {
         // The caller has no session. A viewer's token must not be able to push out sign-ins.
         "signOut" if event.status == Some(409) => None,
-        SIGN_IN | "signOut" => Some(AuditCategory::Session),
+        SIGN_IN | TOKEN_SIGN_IN | "signOut" => Some(AuditCategory::Session),
         id if !event.is_change || BACKUP_READS.contains(&id) => None,
         _ if operation.role.as_deref() == Some(Role::Backup.name()) => Some(AuditCategory::Backup),
         _ => Some(AuditCategory::Change),

@@ -17,6 +17,8 @@ use tokio::time::Instant;
 /// Time for which the status waits for other nodes. Settings and node states come from this node's
 /// own metadata, so the reports of other nodes are not needed.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
+/// The target of a desired state that is only validated.
+pub(super) const DRY_RUN_TARGET: &str = "desired state (dry run)";
 
 async fn status(admin: &dyn ClusterAdmin) -> Option<ClusterStatus> {
     admin.status(Instant::now() + STATUS_TIMEOUT).await.ok()
@@ -36,7 +38,7 @@ pub(crate) async fn setting(admin: &dyn ClusterAdmin, audit: &AuditDetails, new:
 
 /// Records a requested desired state, in case the cluster rejects it or does not respond.
 pub(crate) fn desired_state(audit: &AuditDetails, desired: &DesiredState, is_dry_run: bool) {
-    audit.target(if is_dry_run { "desired state (dry run)" } else { "desired state" });
+    audit.target(if is_dry_run { DRY_RUN_TARGET } else { "desired state" });
     let texts = desired.settings.iter().flat_map(SettingValues::texts);
     let settings =
         BTreeMap::from_iter(texts.map(|(it, text)| (it.name(), loggable(it.name(), &text))));

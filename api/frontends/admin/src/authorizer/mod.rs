@@ -13,10 +13,12 @@ use http::{HeaderValue, header, request::Parts};
 use tokio::time::Instant;
 
 use crate::{
+    audit::TOKEN_SIGN_IN,
     ca::ClusterCa,
     cookies::Cookie,
     credentials::{Credentials, Key, Kind},
     deadline::deadline,
+    reason::Reason,
     token::AdminToken,
 };
 
@@ -82,7 +84,7 @@ impl Denial {
                  from the node's `admin.token-file`.",
             ),
             Self::Expired => unauthorized(
-                codes::TOKEN_INVALID.into(),
+                Reason::CredentialExpired.add_to(codes::TOKEN_INVALID.into()),
                 "The token or session has expired. Ask an admin for a new token, or sign in again.",
             ),
             Self::CrossSite => forbidden
@@ -132,7 +134,11 @@ impl Authorizer {
         operation: Option<&HttpOperation>,
     ) -> Result<(), Problem> {
         let (audit, required) = (AuditDetails::of(request), required_role(operation));
-        let caller = self.authenticate(request, address, required).await?;
+        // A sign-in changes nothing, and an operator needs the console most without a quorum.
+        let is_read =
+            request.method.is_safe() || operation.is_some_and(|it| it.id == TOKEN_SIGN_IN);
+        let may_be_stale = required == Role::Viewer && is_read;
+        let caller = self.authenticate(request, address, may_be_stale).await?;
         audit.actor(caller.actor.clone(), Some(caller.role.name()));
         let denial = if !caller.role.includes(required) {
             Denial::RoleTooLow(required)
@@ -154,7 +160,7 @@ impl Authorizer {
         &self,
         request: &mut Parts,
         address: ClientAddr,
-        required: Role,
+        may_be_stale: bool,
     ) -> Result<Caller, Problem> {
         let audit = AuditDetails::of(request);
         let (kind, key) = match self.presented_credential(request) {
@@ -181,7 +187,6 @@ impl Authorizer {
                 .check()?,
             None => self.count_failure(address).inspect_err(|_| audit.deny("rate_limited"))?,
         }
-        let may_be_stale = required == Role::Viewer && request.method.is_safe();
         let found = self.credentials.find(&key, may_be_stale).await;
         let denial = match found.inspect_err(|_| audit.deny("credential_unverified"))? {
             None => Denial::Invalid,

@@ -45,6 +45,10 @@ pub struct AuditEntry {
     /// The requested operation.
     #[schema(examples("drain-node"))]
     pub action: String,
+    /// The effect of the request, if `action` would mislead, as for an unban or a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, examples("unban-device"))]
+    pub effect: Option<String>,
     /// The resource that the request acted on.
     #[schema(examples("node 3"))]
     pub target: Option<String>,
@@ -65,8 +69,8 @@ pub struct AuditEntry {
     /// The HTTP status of the response, or null if the client disconnected first.
     #[schema(examples(200))]
     pub status: Option<u16>,
-    /// The number of denied requests of this category that the node left out since its previous
-    /// entry, because they arrived too quickly.
+    /// The number of denied requests or sign-ins of this category that the node left out since its
+    /// previous entry, because they arrived too quickly.
     pub suppressed: u64,
 }
 
