@@ -397,7 +397,7 @@ impl GroupClient {
             match handled {
                 // The relay or the store is unavailable, so the other notices would fail too.
                 // A rate limit or a quota may apply to only one group.
-                Err(error) if !error.is_refusal() => {
+                Err(error) if error.class().is_outage() => {
                     result = Err(error);
                     break;
                 }

@@ -18,6 +18,7 @@ use crate::{
     record::RecordCodec,
     relay::Relay,
     rules::Rule,
+    tracked::Tracked,
 };
 
 const DEVICE_RECORD: &str = "device";
@@ -42,11 +43,10 @@ pub(crate) struct Device {
     pub(crate) key: DeviceKey,
     pub(crate) codec: RecordCodec,
     pub(crate) directory: Directory,
-    record: Record,
+    record: Tracked<Record>,
     /// The hash of the backup that was last uploaded. It is not stored, so a backup that a restored
     /// relay has lost returns when the store is next opened.
     uploaded_backup: Option<Bytes>,
-    is_dirty: bool,
 }
 
 impl Device {
@@ -63,7 +63,7 @@ impl Device {
             packages: KeyPackages::default(),
             postponed: VecDeque::new(),
         };
-        Ok(Self { is_dirty: true, ..Self::from_parts(key, codec, record, Directory::default()) })
+        Ok(Self::from_parts(key, codec, Tracked::unsaved(record), Directory::default()))
     }
 
     /// Takes the device's records out of `records`. Returns `None` if the device has no user yet.
@@ -75,7 +75,7 @@ impl Device {
         let Some(bytes) = records.remove(DEVICE_RECORD) else {
             return if records.is_empty() { Ok(None) } else { Err(Error::StoreCorrupt) };
         };
-        let record: Record = codec.decode(DEVICE_RECORD, &bytes)?;
+        let record: Tracked<Record> = codec.decode(DEVICE_RECORD, &bytes)?;
         if record.addition.id() != id || record.addition.key() != Key::of(&key.0) {
             return Err(Error::StoreCorrupt);
         }
@@ -88,13 +88,12 @@ impl Device {
     fn from_parts(
         key: DeviceKey,
         codec: RecordCodec,
-        record: Record,
+        record: Tracked<Record>,
         mut directory: Directory,
     ) -> Self {
         directory.own_user = Some(record.addition.user());
         directory.insert(record.addition.clone());
-        let (uploaded_backup, is_dirty) = (None, false);
-        Self { key, codec, directory, record, uploaded_backup, is_dirty }
+        Self { key, codec, directory, record, uploaded_backup: None }
     }
 
     pub(crate) fn addition(&self) -> &DeviceRecord {
@@ -125,15 +124,14 @@ impl Device {
 
     pub(crate) fn mark_package_used(&mut self, reference: &Bytes, now_ms: u64) {
         self.record.packages.mark_used(reference, now_ms);
-        self.is_dirty = true;
     }
 
     pub(crate) fn expire_packages(&mut self, now_ms: u64) {
-        self.is_dirty |= self.record.packages.expire(now_ms);
+        self.record.update(|record| record.packages.expire(now_ms));
     }
 
     pub(crate) fn set_backup_data(&mut self, data: Bytes) {
-        (self.record.backup_data, self.is_dirty) = (data, true);
+        self.record.backup_data = data;
     }
 
     /// Remembers an invitation for later. A full list forgets its oldest invitation.
@@ -151,26 +149,19 @@ impl Device {
 
     /// Gives the other postponed invitations their turn before the newest one.
     pub(crate) fn rotate_postponed_invitations(&mut self) {
-        if let Some(newest) = self.record.postponed.pop_back() {
-            self.record.postponed.push_front(newest);
+        let postponed = &mut self.record.without_write().postponed;
+        if let Some(newest) = postponed.pop_back() {
+            postponed.push_front(newest);
         }
     }
 
     pub(crate) fn forget_postponed_invitation(&mut self, group: &Digest) {
         self.record.postponed.retain(|other| other != group);
-        self.is_dirty = true;
     }
 
     pub(crate) async fn save(&mut self, host: &mut impl Host) -> Result<(), Error> {
-        if self.is_dirty {
-            self.codec.write(host, DEVICE_RECORD.to_owned(), &self.record).await?;
-            self.is_dirty = false;
-        }
-        if self.directory.is_dirty {
-            self.codec.write(host, USERS_RECORD.to_owned(), &self.directory).await?;
-            self.directory.is_dirty = false;
-        }
-        Ok(())
+        self.codec.save(host, || DEVICE_RECORD.to_owned(), &mut self.record).await?;
+        self.codec.save(host, || USERS_RECORD.to_owned(), &mut self.directory.stored).await
     }
 
     /// Deletes the records of a device that has no groups.
@@ -199,7 +190,7 @@ impl Device {
 
     /// Replaces all key packages, because the relay may have packages whose keys this device lacks.
     pub(crate) async fn replace_packages(&mut self, host: &mut impl Host) -> Result<(), Error> {
-        self.record.packages.require_rotation(host.now_ms());
+        self.record.update(|record| record.packages.require_rotation(host.now_ms()));
         self.restock(host, LOW_STOCK).await
     }
 
@@ -219,16 +210,13 @@ impl Device {
     async fn upload_batch(&mut self, host: &mut impl Host, minimum: usize) -> Result<(), Error> {
         let stock = Relay(host).stock().await?;
         let signer = (&self.key, self.identity());
-        let Some(Batch { single_use, last_resort, .. }) =
-            self.record.packages.restock((&stock, minimum), signer, host.now_ms())?
-        else {
-            return Ok(());
-        };
-        self.is_dirty = true;
+        let now_ms = host.now_ms();
+        let batch =
+            self.record.update(|it| it.packages.restock((&stock, minimum), signer, now_ms))?;
+        let Some(Batch { single_use, last_resort, .. }) = batch else { return Ok(()) };
         self.save(host).await?;
         let stock = Relay(host).publish(single_use, last_resort).await?;
         self.record.packages.confirm(&stock, host.now_ms());
-        self.is_dirty = true;
         self.save(host).await
     }
 

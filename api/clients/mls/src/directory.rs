@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use heliograph_roster::{DeviceRecord, Digest, Key, UserDevices};
 use serde::{Deserialize, Serialize};
 
-use crate::{error::Error, host::Host, relay::Relay};
+use crate::{error::Error, host::Host, relay::Relay, tracked::Tracked};
 
 /// The time for which a user's records count as current. A removal that does not reach a group's
 /// roster at once takes effect this much later. Without this time, each message in a full group
@@ -31,23 +31,27 @@ pub(crate) struct PastInvitation {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Directory {
+pub(crate) struct Stored {
     users: BTreeMap<Key, UserDevices>,
     /// The latest invitations, oldest first.
     invitations: VecDeque<PastInvitation>,
     /// The latest users that have invited this device's user, oldest first. Their records are kept.
     inviters: VecDeque<Key>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Directory {
+    pub(crate) stored: Tracked<Stored>,
     #[serde(skip)]
     pub(crate) own_user: Option<Key>,
     #[serde(skip)]
     fetched_at_ms: BTreeMap<Key, u64>,
-    #[serde(skip)]
-    pub(crate) is_dirty: bool,
 }
 
 impl Directory {
     pub(crate) fn records(&self, user: &Key) -> impl Iterator<Item = &DeviceRecord> + use<'_> {
-        self.users.get(user).into_iter().flat_map(UserDevices::iter)
+        self.stored.users.get(user).into_iter().flat_map(UserDevices::iter)
     }
 
     /// Returns the additions of the user's devices that were not removed.
@@ -56,36 +60,38 @@ impl Directory {
     }
 
     pub(crate) fn removal(&self, user: &Key, device: &Key) -> Option<&DeviceRecord> {
-        self.users.get(user)?.get(device).filter(|record| record.is_removal())
+        self.stored.users.get(user)?.get(device).filter(|record| record.is_removal())
     }
 
     pub(crate) fn insert(&mut self, record: DeviceRecord) {
         // Only a user who has signed more devices than the relay allows can fill its own set.
-        self.is_dirty |= self.users.entry(record.user()).or_default().insert(record) == Ok(true);
+        self.stored
+            .update(|it| it.users.entry(record.user()).or_default().insert(record) == Ok(true));
     }
 
     /// Forgets all users except these and the past inviters.
     pub(crate) fn retain(&mut self, mut users: BTreeSet<Key>) {
-        users.extend(&self.inviters);
-        self.is_dirty |= self.users.extract_if(.., |user, _| !users.contains(user)).count() > 0;
+        users.extend(&self.stored.inviters);
+        self.stored
+            .update(|it| it.users.extract_if(.., |user, _| !users.contains(user)).count() > 0);
         self.fetched_at_ms.retain(|user, _| users.contains(user));
     }
 
     pub(crate) fn remember(&mut self, invitation: PastInvitation) {
-        self.invitations.push_back(invitation);
-        self.invitations.drain(..self.invitations.len().saturating_sub(MAX_PAST_INVITATIONS));
-        self.is_dirty = true;
+        let invitations = &mut self.stored.invitations;
+        invitations.push_back(invitation);
+        invitations.drain(..invitations.len().saturating_sub(MAX_PAST_INVITATIONS));
     }
 
     pub(crate) fn remember_inviter(&mut self, user: Key) {
-        self.inviters.retain(|other| *other != user);
-        self.inviters.push_back(user);
-        self.inviters.drain(..self.inviters.len().saturating_sub(MAX_PAST_INVITATIONS));
-        self.is_dirty = true;
+        let inviters = &mut self.stored.inviters;
+        inviters.retain(|other| *other != user);
+        inviters.push_back(user);
+        inviters.drain(..inviters.len().saturating_sub(MAX_PAST_INVITATIONS));
     }
 
     pub(crate) fn past_invitation(&self, id: &Digest) -> Option<&PastInvitation> {
-        self.invitations.iter().rfind(|invitation| invitation.id == *id)
+        self.stored.invitations.iter().rfind(|invitation| invitation.id == *id)
     }
 
     /// Makes the next [`refresh`](Self::refresh) fetch this user's records.
@@ -107,7 +113,9 @@ impl Directory {
         };
         let users: Vec<_> = users.into_iter().filter(|user| !is_fresh(user)).collect();
         for users in users.chunks(MAX_LOOKUP_USERS) {
-            let digest = |user: &Key| (*user, self.users.entry(*user).or_default().digest());
+            let unknown = UserDevices::default();
+            let digest =
+                |user: &Key| (*user, self.stored.users.get(user).unwrap_or(&unknown).digest());
             let known: Vec<_> = users.iter().map(digest).collect();
             for changed in Relay(host).look_up_users(&known).await? {
                 if !users.contains(&changed.user) {
@@ -130,7 +138,7 @@ impl Directory {
                 if !lost.is_empty() {
                     match Relay(host).put_devices(&changed.user, &lost).await {
                         // A banned user or a full quota must not stop this device's groups.
-                        Err(error) if !error.is_refusal() => return Err(error),
+                        Err(error) if error.class().is_outage() => return Err(error),
                         _ => {}
                     }
                 }

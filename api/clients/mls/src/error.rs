@@ -16,6 +16,39 @@ pub enum EndReason {
     Expired,
 }
 
+/// The reach and the duration of a failure, which decide what a caller does next.
+///
+/// | Class | Other groups can work | Reads and removals continue | A retry can succeed |
+/// |---|---|---|---|
+/// | `Unavailable` | No | No | Yes |
+/// | `Overloaded` | No | Yes | Yes |
+/// | `Deferred` | Yes | No | Yes |
+/// | `Congested` | Yes | Yes | Yes |
+/// | `Backlog` | Yes | Yes | No |
+/// | `Permanent` | Yes | No | No |
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorClass {
+    /// The relay or the store may be unavailable.
+    Unavailable,
+    /// The relay sheds load.
+    Overloaded,
+    /// The call came too early, for a rate limit or before the device was linked.
+    Deferred,
+    /// A write must wait for a quota, for disk space, or for the end of a flood in the group.
+    Congested,
+    /// The group has too many unacknowledged events or unsent messages.
+    Backlog,
+    /// The same call would fail again.
+    Permanent,
+}
+
+impl ErrorClass {
+    /// Returns `true` if the work in other groups would fail too.
+    pub fn is_outage(self) -> bool {
+        matches!(self, Self::Unavailable | Self::Overloaded)
+    }
+}
+
 /// The failure of a group operation. `docs/reference/sdks.md` lists the [codes](Self::code).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -170,25 +203,56 @@ impl Error {
         }
     }
 
-    /// Returns `true` unless the relay or the store may be unavailable.
-    pub fn is_refusal(&self) -> bool {
-        !matches!(self, Self::Host(error)
-            if !error.is_rejection() && !matches!(error.status, Some(429 | 507)))
-    }
-
-    /// Returns `true` if a write must wait for a quota, disk space or a flooded group. Such an error
-    /// must not stop reading, removing, leaving, or the work in other groups.
-    pub fn must_wait(&self) -> bool {
-        matches!(self, Self::Host(HostError { status: Some(507), .. }))
-            || ["sender_quota_exceeded", "overloaded"].contains(&self.code())
-            || matches!(self, Self::GroupBusy | Self::BacklogFull)
+    /// Returns the class of the error.
+    pub fn class(&self) -> ErrorClass {
+        match self {
+            Self::Host(HostError { status, code, .. }) => {
+                let is_full = ["sender_quota_exceeded", "overloaded"].contains(&code.as_str());
+                match (status, is_full) {
+                    (Some(507), _) | (Some(429), true) => ErrorClass::Congested,
+                    (Some(429), false) => ErrorClass::Deferred,
+                    // A new API key can end a 401, and a 408 is a timeout.
+                    (Some(status @ 400..500), _) if ![401, 408].contains(status) => {
+                        ErrorClass::Permanent
+                    }
+                    (_, true) => ErrorClass::Overloaded,
+                    (_, false) => ErrorClass::Unavailable,
+                }
+            }
+            Self::EarlyNotice => ErrorClass::Deferred,
+            Self::GroupBusy => ErrorClass::Congested,
+            Self::BacklogFull => ErrorClass::Backlog,
+            _ => ErrorClass::Permanent,
+        }
     }
 
     /// Returns `true` if the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
-        match self {
-            Self::Host(error) => !error.is_rejection(),
-            _ => matches!(self, Self::GroupBusy | Self::EarlyNotice),
+        !matches!(self.class(), ErrorClass::Backlog | ErrorClass::Permanent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_request_is_classified_by_its_status_and_code() {
+        for (status, code, class) in [
+            (None, "unreachable", ErrorClass::Unavailable),
+            (Some(401), "unauthenticated", ErrorClass::Unavailable),
+            (Some(408), "timeout", ErrorClass::Unavailable),
+            (Some(503), "not_ready", ErrorClass::Unavailable),
+            (Some(503), "overloaded", ErrorClass::Overloaded),
+            (Some(429), "rate_limited", ErrorClass::Deferred),
+            (Some(429), "sender_quota_exceeded", ErrorClass::Congested),
+            (Some(507), "no_space", ErrorClass::Congested),
+            (Some(403), "forbidden", ErrorClass::Permanent),
+        ] {
+            let error =
+                Error::Host(HostError { code: code.into(), message: String::new(), status });
+            assert_eq!(error.class(), class, "{code}");
+            assert_eq!(error.is_retryable(), class != ErrorClass::Permanent, "{code}");
         }
     }
 }

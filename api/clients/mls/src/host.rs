@@ -56,10 +56,3 @@ pub struct HostError {
     #[serde(default)]
     pub status: Option<u16>,
 }
-
-impl HostError {
-    /// Returns `true` if the relay refused the request, and would refuse it again.
-    pub(crate) fn is_rejection(&self) -> bool {
-        self.status.is_some_and(|status| status / 100 == 4 && ![401, 408, 429].contains(&status))
-    }
-}

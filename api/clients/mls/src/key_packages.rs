@@ -76,8 +76,9 @@ impl KeyPackages {
     }
 
     /// Makes the next [`restock`](Self::restock) replace all packages, unless they are very new.
-    pub(crate) fn require_rotation(&mut self, now_ms: u64) {
-        self.rotated_at_ms.take_if(|at| now_ms >= *at + MIN_ROTATION_INTERVAL_MS);
+    /// Returns `true` if that is a change.
+    pub(crate) fn require_rotation(&mut self, now_ms: u64) -> bool {
+        self.rotated_at_ms.take_if(|at| now_ms >= *at + MIN_ROTATION_INTERVAL_MS).is_some()
     }
 
     /// Records that this device has joined a group with a package.

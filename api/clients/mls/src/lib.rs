@@ -39,12 +39,13 @@ mod rules;
 mod session;
 #[cfg(test)]
 mod tests;
+mod tracked;
 
 pub use backup::{Backup, MAX_BACKUP_BYTES};
 pub use bytes::Bytes;
 pub use content::MAX_MESSAGE_BYTES;
 pub use driver::Driver;
-pub use error::{EndReason, Error};
+pub use error::{EndReason, Error, ErrorClass};
 pub use event::{Author, ChangeKind, Event, EventKind, Origin, SkipReason};
 pub use files::{CHUNK_BYTES, Download, SharedFile, Upload};
 pub use group::{GroupInfo, GroupMember, GroupStatus, LinkInfo};

@@ -9,7 +9,12 @@ use openmls::prelude::{AeadType, OpenMlsCrypto as _};
 use openmls_rust_crypto::RustCrypto;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{bytes::Bytes, error::Error, host::Host};
+use crate::{
+    bytes::Bytes,
+    error::Error,
+    host::Host,
+    tracked::{SaveState, Tracked},
+};
 
 const PLAIN_FORMAT: u8 = 1;
 const ENCRYPTED_FORMAT: u8 = 2;
@@ -47,6 +52,20 @@ impl RecordCodec {
     ) -> Result<(), Error> {
         let record = self.encode(&name, value)?;
         Ok(host.write(name, Some(record)).await?)
+    }
+
+    /// Writes a value that is a record of its own, if it has changed.
+    pub(crate) async fn save(
+        &self,
+        host: &mut impl Host,
+        name: impl FnOnce() -> String,
+        value: &mut Tracked<impl Serialize + Sync>,
+    ) -> Result<(), Error> {
+        if *value.save_state() == SaveState::Changed {
+            self.write(host, name(), value).await?;
+            *value.save_state() = SaveState::Saved;
+        }
+        Ok(())
     }
 
     fn encode(&self, name: &str, value: &impl Serialize) -> Result<Bytes, Error> {

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use heliograph_roster::{Change, DeviceRecord, Digest, Key, Record, Roster};
 use serde::{Deserialize, Serialize};
 
-use crate::{device::Device, identity::Identity, relay::SignedRecord};
+use super::review::{Grant, Grants};
+use crate::{device::Device, event::Author, identity::Identity, relay::SignedRecord};
 
 /// A device as a roster has listed it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,6 +28,15 @@ impl From<&DeviceRecord> for Signer {
 impl Signer {
     pub(super) fn identity(&self) -> Identity {
         Identity { user: self.user, device: self.key }
+    }
+
+    /// Returns the device as the app sees it, in view of the removals that `device` knows.
+    pub(super) fn into_author(self, device: &Device) -> Author {
+        let (sender, removed_by) = match device.known_removal(&self.user, &self.key) {
+            None => (Some(self.user), None),
+            Some(_) => (None, Some(self.user)),
+        };
+        Author { sender, removed_by, device: self.id }
     }
 
     pub(super) fn find(roster: &Roster, key: &Key) -> Option<Self> {
@@ -48,26 +58,15 @@ pub(crate) struct Chain {
     pub(super) was_accepted: bool,
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
-    /// The number of the record with which an admin first admitted this device's user: the
-    /// invitation, or the creation of the link. It is 0 if another device has entered the group,
-    /// because this device cannot know on which admin the user has relied.
-    pub(super) admitted_at: Option<usize>,
     /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
-    /// The devices whose admin rights have made a record valid, or that have entered the group for
-    /// this device's user, with the number of the last such record.
-    pub(super) authorities: BTreeMap<Identity, usize>,
     /// The devices that have signed records or device records, with the number of the last record.
     pub(super) signers: BTreeMap<Key, usize>,
-    #[serde(skip)]
-    pub(super) is_dirty: bool,
+    #[serde(flatten)]
+    pub(super) grants: Grants,
 }
 
 impl Chain {
-    pub(super) fn new(id: Digest) -> Self {
-        Self { id, ..Self::default() }
-    }
-
     pub(crate) fn roster(&self) -> Option<&Roster> {
         self.roster.as_ref()
     }
@@ -104,24 +103,15 @@ impl Chain {
         if self.roster.is_none() && record.digest() != self.id {
             return Err(heliograph_roster::Error::Malformed);
         }
-        let authority = self.roster.as_ref().and_then(|before| authority(before, &record));
-        let had_accepted = has_accepted(self.roster.as_ref(), &device.user());
+        let grant = Grant::of(&record, self.roster.as_ref(), &device.user());
         let (roster, user) = (advance(&mut self.roster, &record)?, device.user());
         if let Change::Add(invited) | Change::Found { peer: Some(invited), .. } = record.change()
             && *invited == user
         {
             self.inviter = Signer::find(roster, &record.signer());
         }
-        self.was_accepted |= has_accepted(Some(roster), &user);
-        let enters = !had_accepted && has_accepted(Some(roster), &user);
-        if enters && record.signer() != device.identity().device {
-            self.admitted_at = Some(0);
-        }
-        // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
-        if enters && !roster.is_direct() {
-            self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
-        }
-        self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
+        self.was_accepted |= roster.member(&user).is_some_and(|own| own.has_accepted);
+        self.grants.insert(grant, roster, device.identity());
         self.signers.insert(record.signer(), self.records.len());
         let own = roster.device(&device.identity().device);
         if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
@@ -132,11 +122,7 @@ impl Chain {
             self.signers.insert(record.key(), self.records.len());
             device.directory.insert(record.clone());
         }
-        if roster.member(&user).is_some() {
-            self.admitted_at.get_or_insert(self.records.len());
-        }
         self.records.push(signed);
-        self.is_dirty = true;
         Ok(())
     }
 
@@ -148,36 +134,6 @@ impl Chain {
         )?;
         Some((index, record.digest()))
     }
-
-    /// Checks that the chain has the record that a link names. The user relies on that record's
-    /// signer from now on, even if another admin has invited the user since.
-    pub(super) fn admit_by_link(
-        &mut self,
-        link: &Key,
-        creation: Digest,
-    ) -> Result<(), heliograph_roster::Error> {
-        let found = self.link_creation(link).filter(|(_, digest)| *digest == creation);
-        let (index, _) = found.ok_or(heliograph_roster::Error::LinkEnded)?;
-        self.admitted_at = Some(self.admitted_at.map_or(index, |earlier| earlier.min(index)));
-        self.is_dirty = true;
-        Ok(())
-    }
-}
-
-fn has_accepted(roster: Option<&Roster>, user: &Key) -> bool {
-    roster.and_then(|roster| roster.member(user)).is_some_and(|member| member.has_accepted)
-}
-
-/// Returns the admin's device that is responsible for a record, if there is one. An admin also
-/// grants rights by leaving, and by removing the members who would succeed her.
-pub(super) fn authority(before: &Roster, record: &Record) -> Option<Identity> {
-    let device = match record.change() {
-        Change::Device(_) | Change::Accept | Change::CancelLink(_) => return None,
-        Change::Join { proof, .. } => before.link(&proof.link)?.signer,
-        _ => record.signer(),
-    };
-    let (member, _) = before.device(&device).filter(|(member, _)| member.is_admin)?;
-    Some(Identity { user: member.user, device })
 }
 
 /// Applies a record to a roster, which is `None` before the first record.

@@ -3,7 +3,7 @@
 use heliograph_roster::{Digest, Key, Member};
 use serde::Serialize;
 
-use super::state::{Group, GroupStatus};
+use super::{membership::GroupStatus, state::Group};
 use crate::error::EndReason;
 
 /// A user in a group.
@@ -57,7 +57,7 @@ pub struct GroupInfo {
 impl GroupInfo {
     /// Returns `None` for a group of which the app was never told.
     pub(crate) fn new(group: &Group) -> Option<Self> {
-        let (status, roster) = (group.status?, group.chain.roster()?);
+        let (status, roster) = (group.membership.status()?, group.chain().roster()?);
         let (members, links) = match status {
             GroupStatus::Removed => (&[][..], &[][..]),
             _ => (roster.members(), roster.links()),
@@ -70,15 +70,15 @@ impl GroupInfo {
         };
         Some(Self {
             id: roster.id(),
-            name: group.name.clone(),
+            name: group.membership.name().map(str::to_owned),
             status,
-            end_reason: group.end_reason,
+            end_reason: group.membership.end_reason(),
             is_direct: roster.is_direct(),
-            needs_review: group.needs_review,
+            needs_review: group.review.is_required(),
             members: members.iter().map(member).collect(),
             links: links.iter().map(|link| LinkInfo { key: link.key, uses: link.uses }).collect(),
             roster: roster.head(),
-            unsent: group.unsent.iter().filter_map(|message| message.id.clone()).collect(),
+            unsent: group.outbox.unsent_ids(),
         })
     }
 }

@@ -2,7 +2,11 @@
 
 use heliograph_roster::LinkProof;
 
-use super::state::{Group, GroupStatus};
+use super::{
+    inbox::Reading,
+    membership::{Access, GroupStatus},
+    state::Group,
+};
 use crate::{
     device::Device,
     error::{EndReason, Error},
@@ -50,52 +54,56 @@ impl<H: Host> Reader<'_, H> {
     /// Applies the records and entries that the relay has at the first request.
     pub(super) async fn read(mut self, depth: Depth) -> Result<Progress, Error> {
         let mut first_end = None;
-        let mut needs_roster =
-            depth == Depth::Roster || !self.group.has_log_to_read() || self.group.is_refused;
+        let mut needs_roster = depth == Depth::Roster
+            || !self.group.membership.has_log_to_read()
+            || self.group.membership.is_refused();
         for _ in 0..MAX_PAGES {
             if needs_roster {
                 self.sync_roster().await?;
             }
             let past = self.device.directory.past_invitation(&self.group.id());
-            if past.is_some_and(|past| !self.group.chain.has_prefix(past.length, past.head)) {
+            if past.is_some_and(|past| !self.group.chain().has_prefix(past.length, past.head)) {
                 return self.end(EndReason::RosterConflict).map(|()| Progress::Complete);
             }
             self.update_status().await?;
-            if !self.group.has_log_to_read() || self.group.is_refused {
+            if !self.group.membership.has_log_to_read() || self.group.membership.is_refused() {
                 return Ok(Progress::Complete);
             }
             if depth == Depth::Roster {
                 return Ok(Progress::Paused);
             }
-            if depth == Depth::Paced && self.group.should_pause() || self.group.is_backlog_full() {
-                self.group.is_dirty |= !std::mem::replace(&mut self.group.is_paused, true);
+            if depth == Depth::Paced && self.group.inbox.should_pause()
+                || self.group.inbox.is_full()
+            {
+                self.group.inbox.set_reading(Reading::Paused);
                 if !needs_roster {
                     self.sync_roster().await?;
                 }
                 return Ok(Progress::Paused);
             }
-            let known_length = self.group.chain.len();
-            let page = match Relay(self.host).read(&self.group.id(), self.group.cursor).await {
+            let (known_length, cursor) = (self.group.chain().len(), self.group.inbox.cursor());
+            let page = match Relay(self.host).read(&self.group.id(), cursor).await {
                 Err(error) if [GROUP_NOT_FOUND, NOT_A_MEMBER].contains(&error.code()) => {
-                    // The relay may have lost records. If it has all of them, it refuses this device.
-                    self.set_refused(needs_roster);
+                    // The relay may have lost records. If it has them all, it refuses this device.
+                    let access = if needs_roster { Access::Refused } else { Access::Granted };
+                    self.group.membership.set_access(access);
                     needs_roster = !needs_roster;
                     continue;
                 }
                 result => result?,
             };
             needs_roster = false;
-            if page.roster.head != self.group.chain.head() {
+            if page.roster.head != self.group.chain().head() {
                 self.sync_roster().await?;
             }
-            if self.group.end_reason.is_none()
+            if self.group.membership.end_reason().is_none()
                 && self.apply_page(&page, known_length, depth).await?
             {
                 self.update_status().await?;
                 return Ok(Progress::Complete);
             }
             self.group.save(self.host, self.device).await?;
-            if self.group.cursor >= *first_end.get_or_insert(page.position) {
+            if self.group.inbox.cursor() >= *first_end.get_or_insert(page.position) {
                 self.update_status().await?;
                 return Ok(Progress::Behind);
             }
@@ -111,16 +119,18 @@ impl<H: Host> Reader<'_, H> {
         depth: Depth,
     ) -> Result<bool, Error> {
         let is_paced = depth == Depth::Paced;
-        let authors = self.group.authors(&page.entries);
+        let authors = self.group.membership.authors(&page.entries);
         self.device.directory.refresh(self.host, authors).await?;
         for entry in &page.entries {
-            if entry.position <= self.group.cursor || entry.roster_length > self.group.chain.len() {
+            if entry.position <= self.group.inbox.cursor()
+                || entry.roster_length > self.group.chain().len()
+            {
                 return Err(Error::InvalidResponse);
             }
             if !self.group.apply_records(self.device, entry.roster_length, is_paced) {
                 return Ok(false);
             }
-            if !self.group.has_log_to_read() {
+            if !self.group.membership.has_log_to_read() {
                 return Ok(true);
             }
             self.group.apply(self.device, page, entry, self.host.now_ms());
@@ -132,15 +142,15 @@ impl<H: Host> Reader<'_, H> {
         // The page has all entries from before the records that this device knew when it asked. A
         // record that arrived since may follow entries that this device has not read.
         self.group.apply_records(self.device, page.roster.length.max(known_length), is_paced);
-        self.group.is_dirty |= std::mem::take(&mut self.group.is_paused);
-        Ok(self.group.applied_length() == self.group.chain.len() || !self.group.has_log_to_read())
+        self.group.inbox.set_reading(Reading::Following);
+        Ok(self.group.membership.has_applied_all() || !self.group.membership.has_log_to_read())
     }
 
     async fn update_status(&mut self) -> Result<(), Error> {
-        let own = self.group.chain.roster().and_then(|roster| roster.member(&self.device.user()));
-        if let Some(inviter) = &self.group.chain.inviter
+        let own = self.group.chain().roster().and_then(|roster| roster.member(&self.device.user()));
+        if let Some(inviter) = &self.group.chain().inviter
             && own.is_some_and(|own| !own.has_accepted)
-            && self.group.status != Some(GroupStatus::Invited)
+            && self.group.membership.status() != Some(GroupStatus::Invited)
         {
             // The invitation must not pass as the user's if the user has removed the device.
             self.device.directory.invalidate(&inviter.user);
@@ -155,7 +165,7 @@ impl<H: Host> Reader<'_, H> {
     async fn sync_roster(&mut self) -> Result<(), Error> {
         let (id, mut uploaded_from) = (self.group.id(), None);
         for _ in 0..MAX_PAGES {
-            let from = self.group.chain.len();
+            let from = self.group.chain().len();
             let page = match Relay(self.host).roster(&id, from, self.link.as_ref()).await {
                 Err(error) if [GROUP_NOT_FOUND, NOT_A_MEMBER].contains(&error.code()) => {
                     // Only an upload shows whether lost records are the cause.
@@ -166,7 +176,7 @@ impl<H: Host> Reader<'_, H> {
             let RosterPage { records, roster } = page;
             let has_records = !records.is_empty();
             for record in records {
-                match self.group.chain.extend(self.device, record) {
+                match self.group.membership.extend(self.device, record) {
                     Ok(()) => {}
                     Err(heliograph_roster::Error::NotNext) => {
                         return self.end(EndReason::RosterConflict);
@@ -174,17 +184,17 @@ impl<H: Host> Reader<'_, H> {
                     Err(_) => return Err(Error::InvalidResponse),
                 }
             }
-            if roster.head == self.group.chain.head() {
-                self.set_refused(false);
-                self.group.is_dirty |= self.group.end_reason.take().is_some();
+            if roster.head == self.group.chain().head() {
+                self.group.membership.set_access(Access::Granted);
+                self.group.membership.set_end_reason(None);
                 return Ok(());
-            } else if roster.length > self.group.chain.len() && has_records {
+            } else if roster.length > self.group.chain().len() && has_records {
                 continue;
-            } else if !self.group.chain.has_prefix(roster.length, roster.head) {
+            } else if !self.group.chain().has_prefix(roster.length, roster.head) {
                 return self.end(EndReason::RosterConflict);
-            } else if uploaded_from >= Some(roster.length) || self.group.is_refused {
+            } else if uploaded_from >= Some(roster.length) || self.group.membership.is_refused() {
                 // The relay has the records, but does not show them to this device.
-                self.set_refused(true);
+                self.group.membership.set_access(Access::Refused);
                 return Ok(());
             }
             uploaded_from = Some(roster.length);
@@ -203,7 +213,7 @@ impl<H: Host> Reader<'_, H> {
     }
 
     async fn upload(&mut self, from: usize) -> Result<(), Error> {
-        let (id, chain, own) = (self.group.id(), &self.group.chain, self.device.identity().device);
+        let (id, chain, own) = (self.group.id(), self.group.chain(), self.device.identity().device);
         for (number, records) in chain.records()[from..].chunks(MAX_REQUEST_RECORDS).enumerate() {
             let (start, end) = (from + number * MAX_REQUEST_RECORDS, chain.len());
             let Err(error) = Relay(self.host).append(&id, start, records).await else { continue };
@@ -216,11 +226,6 @@ impl<H: Host> Reader<'_, H> {
             return Err(error);
         }
         Ok(())
-    }
-
-    fn set_refused(&mut self, is_refused: bool) {
-        self.group.is_dirty |=
-            std::mem::replace(&mut self.group.is_refused, is_refused) != is_refused;
     }
 
     fn end(&mut self, reason: EndReason) -> Result<(), Error> {

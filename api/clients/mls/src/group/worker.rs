@@ -13,20 +13,20 @@ use heliograph_roster::{Key, Record};
 
 use super::{
     chain::Signer,
+    key_schedule::Fault,
+    membership::GroupStatus,
     plan::{Goal, plan},
     reader::{Depth, Progress, Reader},
-    state::{Fault, Group, GroupStatus, PendingCommit},
+    state::Group,
 };
 use crate::{
-    bytes::random_id,
     device::Device,
-    error::Error,
+    error::{Error, ErrorClass},
     event::{EventKind, SkipReason},
     host::Host,
     relay::{
         CommitRequest, GROUP_NOT_FOUND, INVALID_RECORD, MAX_REQUEST_RECORDS, NOT_A_MEMBER,
-        NOT_ACCEPTED, Relay, STALE_EPOCH, STALE_ROSTER, SealedMessage, SendRequest, SignedRecord,
-        Wanted,
+        NOT_ACCEPTED, Relay, STALE_EPOCH, STALE_ROSTER, SignedRecord, Wanted,
     },
     rules::Rule,
     session::{Candidate, Session},
@@ -43,15 +43,6 @@ const MAX_REMOVAL_STEPS: usize = 512;
 const BUSY_PAUSE_MS: u64 = 5000;
 /// A restart is expensive, and is repeated only if another member has broken the group meanwhile.
 const MAX_RESTARTS: usize = 8;
-/// A device with nothing to send waits this long between restarts, so that two devices cannot
-/// restart in turn without pause. A device also waits this long to add a skipped device again.
-const RETRY_INTERVAL_MS: u64 = 60 * 1000;
-/// Any member can cause a restart, and the restarting device pays for the commit's storage. The
-/// wait therefore doubles with each such restart, up to about 6 days.
-const MAX_RESTART_DOUBLINGS: u32 = 13;
-/// The relay's limits for one request with messages.
-const MAX_BATCH_MESSAGES: usize = 64;
-const MAX_BATCH_BYTES: usize = 256 * 1024;
 
 /// The result of claiming a device's key package: the package, or the relay's error code.
 type Claim = Result<Candidate, Option<String>>;
@@ -113,12 +104,16 @@ impl<'a, H: Host> Worker<'a, H> {
         let is_change = self.goal.needs_records() && !self.must_commit;
         let result = self.take_steps().await;
         self.group.busy_at_ms = (result == Err(Error::GroupBusy)).then(|| self.host.now_ms());
-        let result = match result {
+        let result = match result.as_ref().map_err(Error::class) {
             // The roster has the change. Unsent messages wait for the next sync.
-            Err(error) if error.must_wait() && is_change && !self.goal.needs_records() => Ok(()),
-            other => other,
+            Err(ErrorClass::Overloaded | ErrorClass::Congested | ErrorClass::Backlog)
+                if is_change && !self.goal.needs_records() =>
+            {
+                Ok(())
+            }
+            _ => result,
         };
-        if self.group.status.is_none() && self.group.chain.accepted_until > 0 {
+        if self.group.membership.status().is_none() && self.group.chain().accepted_until > 0 {
             // The founding has succeeded, even if the read after it has failed.
             self.group.update_status(self.device);
         }
@@ -140,21 +135,17 @@ impl<'a, H: Host> Worker<'a, H> {
     }
 
     async fn take_steps(&mut self) -> Result<(), Error> {
-        let group = &self.group;
-        // A store that was just opened may be restored, so it encrypts nothing before a read.
-        let is_current = group.recovery_epoch.is_some()
-            && group.fault.is_none()
-            && group.applied_length() == group.chain.len();
+        let is_current = self.group.keys.is_verified() && self.group.membership.has_applied_all();
         let mut must_read = match self.goal {
             Goal::Found(..) => false,
-            Goal::Send => !is_current || group.is_paused,
+            Goal::Send => !is_current || self.group.inbox.is_paused(),
             _ => true,
         };
         let mut steps_left = usize::MAX;
         loop {
             steps_left = steps_left.min(self.max_steps()).checked_sub(1).ok_or(Error::GroupBusy)?;
             let progress = if must_read { self.read().await? } else { Progress::Complete };
-            if self.group.end_reason.is_some() || self.group.is_refused {
+            if self.group.membership.end_reason().is_some() || self.group.membership.is_refused() {
                 return Ok(());
             }
             let records = self.plan().await?;
@@ -167,23 +158,36 @@ impl<'a, H: Host> Worker<'a, H> {
                 true
             } else if progress == Progress::Paused {
                 return if self.must_read_all() { Err(Error::BacklogFull) } else { Ok(()) };
-            } else if self.group.check_active().is_err() || self.group.needs_review {
+            } else if self.group.membership.check_active().is_err()
+                || self.group.review.is_required()
+            {
                 return Ok(());
-            } else if self.group.pending.is_some() || self.prepare_commit().await? {
+            } else if self.group.keys.pending_commit().is_some() || self.prepare_commit().await? {
                 self.send_commit().await.map(|()| true)?
-            } else if !self.group.can_encrypt() {
+            } else if !self.can_encrypt() {
                 return Ok(());
             } else {
-                if self.has_work() {
-                    self.group.queue_name(self.host.now_ms());
-                }
-                self.group.queue_report(self.host.now_ms());
-                if self.group.unsent.is_empty() {
+                self.queue_internal_messages();
+                if self.group.outbox.is_empty() {
                     return Ok(());
                 }
                 self.check_presence().await?;
                 self.send_messages().await?
             };
+        }
+    }
+
+    /// Queues the group's name and the report of this device's losses, if they are due.
+    fn queue_internal_messages(&mut self) {
+        let (now_ms, has_work) = (self.host.now_ms(), self.has_work());
+        let Group { membership, outbox, inbox, .. } = &mut *self.group;
+        if has_work && let Some(name) = membership.name() {
+            outbox.queue_name(name, now_ms);
+        }
+        if !outbox.has_report()
+            && let Some(spans) = inbox.take_due_losses(now_ms)
+        {
+            outbox.queue_report(spans, now_ms);
         }
     }
 
@@ -196,11 +200,15 @@ impl<'a, H: Host> Worker<'a, H> {
     }
 
     fn has_work(&self) -> bool {
-        self.must_commit || self.group.has_messages()
+        self.must_commit || self.group.outbox.has_messages()
+    }
+
+    fn can_encrypt(&self) -> bool {
+        self.group.keys.can_encrypt(&self.group.id())
     }
 
     fn must_read_all(&self) -> bool {
-        self.has_work() || self.group.pending.is_some()
+        self.has_work() || self.group.keys.pending_commit().is_some()
     }
 
     async fn read(&mut self) -> Result<Progress, Error> {
@@ -209,12 +217,15 @@ impl<'a, H: Host> Worker<'a, H> {
             false if self.must_read_all() => Depth::All,
             false => Depth::Paced,
         };
-        let had_pending = self.has_committed && self.group.pending.is_some();
+        let had_pending = self.has_committed && self.group.keys.pending_commit().is_some();
         let link = if let Goal::Join(proof, _) = self.goal { Some(proof) } else { None };
-        let last_sent = self.group.last_sent;
+        let last_sent = self.group.keys.last_sent();
         let reader = Reader { host: self.host, device: self.device, group: self.group, link };
         let progress = reader.read(depth).await?;
-        if had_pending && self.group.last_sent != last_sent && self.group.fault.is_none() {
+        if had_pending
+            && self.group.keys.last_sent() != last_sent
+            && self.group.keys.fault().is_none()
+        {
             // The commit has won, so its Welcome has used the packages.
             self.claims.clear();
             if matches!(self.goal, Goal::UpdateKeys) {
@@ -227,10 +238,10 @@ impl<'a, H: Host> Worker<'a, H> {
     /// Returns the records that must be in the roster before anything else happens.
     async fn plan(&mut self) -> Result<Vec<Record>, Error> {
         if let Goal::Join(proof, creation) = &self.goal {
-            self.group.chain.admit_by_link(&proof.link, *creation)?;
+            self.group.membership.admit_by_link(&proof.link, *creation)?;
         }
-        let may_encrypt = self.has_work() || self.wants_restart();
-        let members = self.group.chain.roster().into_iter().flat_map(|roster| roster.members());
+        let may_encrypt = self.has_work() || self.group.keys.wants_restart(self.host.now_ms());
+        let members = self.group.chain().roster().into_iter().flat_map(|roster| roster.members());
         let has_accepted: BTreeMap<_, _> =
             members.map(|member| (member.user, member.has_accepted)).collect();
         let mut invited = self.goal.invited().to_vec();
@@ -241,17 +252,17 @@ impl<'a, H: Host> Worker<'a, H> {
         }
         let admits_users = matches!(self.goal, Goal::Add(_) | Goal::CreateLink(..));
         if admits_users {
-            let mut users = self.group.authors(&[]);
+            let mut users = self.group.membership.authors(&[]);
             users.insert(self.device.user());
             self.device.directory.refresh(self.host, users).await?;
         }
         self.device.check_not_removed()?;
-        self.group.check_grants(self.device);
+        self.group.examine_chain(self.device);
         // A new member would take the invitation as this user's word for the other members.
-        if self.group.needs_review && admits_users {
-            return Err(Error::ReviewRequired);
+        if admits_users {
+            self.group.review.check()?;
         }
-        let records = plan(self.device, self.group.chain.roster(), &self.goal, may_encrypt)?;
+        let records = plan(self.device, self.group.chain().roster(), &self.goal, may_encrypt)?;
         self.check_invited(&invited).await?;
         // The notice of an open invitation may have been rejected, or have expired.
         if !std::mem::replace(&mut self.has_invited_again, true) {
@@ -302,7 +313,7 @@ impl<'a, H: Host> Worker<'a, H> {
             let sign =
                 |record: &Record| SignedRecord { record: record.encode().into(), receipt: None };
             let records: Vec<_> = records.iter().map(sign).collect();
-            let (id, index) = (self.group.id(), self.group.chain.len());
+            let (id, index) = (self.group.id(), self.group.chain().len());
             let receipts = match Relay(self.host).append(&id, index, &records).await {
                 Err(error) if is_explained_by_log(&error) => {
                     // The relay shows a former member no records after its removal, unless its link
@@ -323,11 +334,13 @@ impl<'a, H: Host> Worker<'a, H> {
             // The relay must not be able to confirm a removal and then deny it.
             for (record, receipt) in records.into_iter().zip(receipts) {
                 self.group
-                    .chain
+                    .membership
                     .extend(self.device, SignedRecord { receipt: Some(receipt), ..record })?;
             }
             // If the user is invited again before the next read, the app needs a new event.
-            if matches!(self.goal, Goal::Leave) && self.group.status == Some(GroupStatus::Invited) {
+            if matches!(self.goal, Goal::Leave)
+                && self.group.membership.status() == Some(GroupStatus::Invited)
+            {
                 self.group.update_status(self.device);
             }
             self.save().await?;
@@ -339,39 +352,29 @@ impl<'a, H: Host> Worker<'a, H> {
         Ok(())
     }
 
-    fn wants_restart(&self) -> bool {
-        let last_ms = self.group.restarted_at_ms;
-        let doublings = self.group.idle_restarts.saturating_sub(1).min(MAX_RESTART_DOUBLINGS);
-        let wait_ms = RETRY_INTERVAL_MS << doublings;
-        let is_waiting = (last_ms..last_ms + wait_ms).contains(&self.host.now_ms());
-        self.group.fault.is_some() && !is_waiting
-    }
-
     /// Prepares the next commit. Returns `false` if no commit is needed.
     async fn prepare_commit(&mut self) -> Result<bool, Error> {
         let (now_ms, has_work) = (self.host.now_ms(), self.has_work());
         let is_usable =
-            if has_work { self.group.can_encrypt() } else { self.group.fault.is_none() };
-        let Some(session) = self.group.session.as_ref().filter(|_| is_usable) else {
-            let is_needed = has_work || self.wants_restart();
+            if has_work { self.can_encrypt() } else { self.group.keys.fault().is_none() };
+        let Some(session) = self.group.keys.session().filter(|_| is_usable) else {
+            let is_needed = has_work || self.group.keys.wants_restart(now_ms);
             return if is_needed { self.restart().await.map(|()| true) } else { Ok(false) };
         };
         let leaves: BTreeSet<_> = session.leaves().into_iter().flatten().collect();
         let mut missing = self.other_devices();
         missing.retain(|device| {
-            let skipped_ms = self.group.skipped.get(&device.key);
-            let is_waiting =
-                skipped_ms.is_some_and(|at| (*at..at + RETRY_INTERVAL_MS).contains(&now_ms));
+            let is_waiting = self.group.outbox.was_just_skipped(&device.key, now_ms);
             has_work && !is_waiting && !leaves.contains(&device.identity())
         });
-        let needs_update =
-            matches!(self.goal, Goal::UpdateKeys) || self.group.needs_key_update(now_ms);
+        let needs_update = matches!(self.goal, Goal::UpdateKeys)
+            || self.group.keys.needs_update(now_ms, self.group.outbox.has_messages());
         let candidates = self.claim(&missing).await?;
         if candidates.is_empty() && !needs_update {
             self.report_skipped(&missing, &[]);
             return Ok(false);
         }
-        let Some(session) = &self.group.session else { return Ok(false) };
+        let Some(session) = self.group.keys.session() else { return Ok(false) };
         match session.commit(&self.device.key, candidates) {
             Ok((next, request)) => self.set_pending(next, request, &missing),
             // A member's leaf has a key to which nothing can be encrypted, or too much padding.
@@ -388,48 +391,40 @@ impl<'a, H: Host> Worker<'a, H> {
             return Err(Error::GroupBusy);
         }
         self.restarts += 1;
-        if self.group.fault == Some(Fault::LostKeys) {
+        if self.group.keys.fault() == Some(Fault::LostKeys) {
             self.device.replace_packages(self.host).await?;
         }
         let devices = self.other_devices();
         let candidates = self.claim(&devices).await?;
-        // Members may have had sessions with any generation below the recovery epoch.
-        let generation = self.group.cursor.max(self.recovery_epoch());
+        let generation = self.group.keys.next_generation(self.group.inbox.cursor());
         let session = Session::create(
             (&self.group.id(), generation),
             &self.device.key,
             self.device.identity(),
         )?;
         let (next, request) = session.commit(&self.device.key, candidates)?;
-        if self.group.fault.is_some() {
-            self.group.restarted_at_ms = self.host.now_ms();
-            self.group.idle_restarts += u32::from(!self.has_work());
-        }
+        let is_idle = !self.has_work();
+        self.group.keys.count_restart(self.host.now_ms(), is_idle);
         self.set_pending(next, request, &devices);
         Ok(())
     }
 
-    fn recovery_epoch(&self) -> u64 {
-        self.group.recovery_epoch.unwrap_or_default()
-    }
-
     /// Reports the leaves whose devices have gone offline, before a message of the app is encrypted.
     async fn check_presence(&mut self) -> Result<(), Error> {
-        let Group { unsent, presence, skipped, .. } = &*self.group;
-        if !unsent.iter().any(|message| message.id.is_some() && message.sealed.is_none()) {
+        if !self.group.outbox.has_unsealed_message() {
             return Ok(());
         }
         let now_ms = self.host.now_ms();
         let mut due = self.other_devices();
-        due.retain(|it| presence.needs_check(&it.key, now_ms) && !skipped.contains_key(&it.key));
+        due.retain(|it| self.group.outbox.needs_presence_check(&it.key, now_ms));
         for (device, claim) in due.iter().zip(self.fetch(&due, Wanted::LastResort).await?) {
             match claim {
                 Ok(_) => {}
                 Err(Some(code)) if code == NOT_ACCEPTED => {
-                    self.group.presence.set_unknown(device.key, now_ms);
+                    self.group.outbox.presence_mut().set_unknown(device.key, now_ms);
                 }
                 Err(_) => {
-                    if self.group.presence.set_offline(device.key, now_ms) {
+                    if self.group.outbox.presence_mut().set_offline(device.key, now_ms) {
                         self.report(device, SkipReason::Offline);
                     }
                 }
@@ -441,12 +436,12 @@ impl<'a, H: Host> Worker<'a, H> {
 
     /// Reports the members for whose devices the plan has found no room in the roster.
     fn report_unlisted_members(&mut self) {
-        let members = self.group.chain.roster().into_iter().flat_map(|roster| roster.members());
+        let members = self.group.chain().roster().into_iter().flat_map(|roster| roster.members());
         let records = members
             .filter(|member| member.devices.is_empty())
             .filter_map(|member| self.device.directory.current(&member.user).next());
         for device in records.map(Signer::from).collect::<Vec<_>>() {
-            if self.group.presence.set_offline(device.user, self.host.now_ms()) {
+            if self.group.outbox.presence_mut().set_offline(device.user, self.host.now_ms()) {
                 self.report(&device, SkipReason::GroupFull);
             }
         }
@@ -454,7 +449,7 @@ impl<'a, H: Host> Worker<'a, H> {
 
     fn other_devices(&self) -> Vec<Signer> {
         let own = self.device.identity().device;
-        let listed = self.group.chain.roster().into_iter().flat_map(|roster| roster.devices());
+        let listed = self.group.chain().roster().into_iter().flat_map(|roster| roster.devices());
         let others = listed.filter(|(_, device)| device.key != own);
         others
             .map(|(member, device)| Signer {
@@ -485,14 +480,13 @@ impl<'a, H: Host> Worker<'a, H> {
         }
         let ids: Vec<_> = devices.iter().map(|device| device.id.clone()).collect();
         let results = Relay(self.host).claim(&self.group.id(), &ids, wanted).await?;
-        let Group { presence, chain, is_dirty, .. } = &mut *self.group;
+        let (chain, presence) = (&self.group.membership.chain, self.group.outbox.presence_mut());
         presence.retain(|key| {
             chain.roster().is_some_and(|roster| {
                 roster.device(key).is_some()
                     || roster.member(key).is_some_and(|member| member.devices.is_empty())
             })
         });
-        *is_dirty = true;
         let (now_ms, mut claims) = (self.host.now_ms(), Vec::new());
         for (device, claimed) in devices.iter().zip(results) {
             let candidate = (claimed.key_package.as_ref())
@@ -510,19 +504,16 @@ impl<'a, H: Host> Worker<'a, H> {
     fn set_pending(&mut self, next: Session, request: CommitRequest, wanted: &[Signer]) {
         self.has_committed = true;
         self.report_skipped(wanted, &request.add);
-        let Group { epoch, last_sent, .. } = *self.group;
-        let (id, roster) = (random_id(), self.group.chain.head());
-        let recovery_epoch = self.recovery_epoch();
-        let request = CommitRequest { id, epoch, roster, last_sent, recovery_epoch, ..request };
-        (self.group.pending, self.group.is_dirty) = (Some(PendingCommit { request, next }), true);
+        let roster = self.group.chain().head();
+        self.group.keys.propose(next, request, roster);
     }
 
     fn report_skipped(&mut self, wanted: &[Signer], added: &[Key]) {
         let (now_ms, listed) = (self.host.now_ms(), self.other_devices());
         let is_listed = |key: &Key| listed.iter().any(|device| device.key == *key);
-        self.group.skipped.retain(|key, _| is_listed(key) && !added.contains(key));
+        self.group.outbox.retain_skipped(|key| is_listed(key) && !added.contains(key));
         for device in wanted.iter().filter(|device| !added.contains(&device.key)) {
-            if self.group.skipped.insert(device.key, now_ms).is_none() {
+            if self.group.outbox.skip(device.key, now_ms) {
                 self.report(device, SkipReason::NoKeyPackage);
             }
         }
@@ -530,12 +521,11 @@ impl<'a, H: Host> Worker<'a, H> {
 
     async fn send_commit(&mut self) -> Result<(), Error> {
         self.save().await?;
-        let Some(pending) = &self.group.pending else { return Ok(()) };
-        match Relay(self.host).commit(&self.group.id(), &pending.request).await {
+        let Some(request) = self.group.keys.pending_commit() else { return Ok(()) };
+        match Relay(self.host).commit(&self.group.id(), request).await {
             Err(error) if is_explained_by_log(&error) => Ok(()),
             Err(error) if !error.is_retryable() => {
-                self.group.pending = None;
-                self.group.fail_unsent(&error);
+                self.group.stop_sending(&error);
                 Err(error)
             }
             result => result,
@@ -544,42 +534,22 @@ impl<'a, H: Host> Worker<'a, H> {
 
     /// Sends the first unsent messages. Returns `true` if the log must be read first.
     async fn send_messages(&mut self) -> Result<bool, Error> {
-        let Group { session, unsent, chain, .. } = &mut *self.group;
-        let session = session.as_mut().ok_or(Error::NotAMember)?;
-        let (mut messages, mut bytes) = (Vec::new(), 0);
-        for message in unsent.iter_mut().take(MAX_BATCH_MESSAGES) {
-            let sealed = match message.sealed.take() {
-                Some(sealed) => sealed,
-                None => {
-                    let content = session.encrypt(&self.device.key, &message.plaintext)?;
-                    SealedMessage { id: random_id(), content }
-                }
-            };
-            let sealed = message.sealed.insert(sealed);
-            bytes += sealed.content.len();
-            if bytes > MAX_BATCH_BYTES {
-                break;
-            }
-            messages.push(sealed.clone());
-        }
-        let silent = unsent.iter().take(messages.len()).all(|message| message.is_silent);
-        let (roster, recovery_epoch) = (chain.head(), self.recovery_epoch());
-        let Group { epoch, last_sent, .. } = *self.group;
-        let request = SendRequest { epoch, roster, last_sent, recovery_epoch, silent, messages };
-        self.group.is_dirty = true;
+        let Group { membership, keys, outbox, .. } = &mut *self.group;
+        let batch = outbox.seal_batch(|plaintext| keys.encrypt(&self.device.key, plaintext))?;
+        let request = keys.send_request(batch, membership.chain.head());
         self.save().await?;
         match Relay(self.host).send(&self.group.id(), &request).await {
             Ok(positions) => {
                 for (sealed, position) in request.messages.iter().zip(positions) {
                     self.group.mark_accepted(&sealed.id, position);
-                    self.group.sent.count(&sealed.content);
+                    self.group.outbox.sent.count(&sealed.content);
                 }
                 Ok(false)
             }
             Err(error) if is_explained_by_log(&error) => Ok(true),
             Err(error) => {
                 if !error.is_retryable() {
-                    self.group.fail_unsent(&error);
+                    self.group.stop_sending(&error);
                 }
                 Err(error)
             }

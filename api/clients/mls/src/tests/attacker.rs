@@ -50,7 +50,7 @@ fn copy(session: &Session) -> Session {
 }
 
 pub(super) fn session_of(device: &mut Device, group: &Digest) -> Option<Session> {
-    device.groups.parts(group).1?.session.as_ref().map(copy)
+    device.groups.parts(group).1?.keys.session().map(copy)
 }
 
 /// Signs a record for the end of the relay's roster, and submits it as the signing device.

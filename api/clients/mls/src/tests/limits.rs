@@ -261,7 +261,7 @@ fn removal_succeeds_and_message_stays_queued_while_a_quota_is_full() {
         let (relay, group, [mut alice, mut bob, mut carol]) = group_of(["alice", "bob", "carol"]);
         relay.lock().is_full = is_network_quota;
         relay.lock().is_sender_full = !is_network_quota;
-        assert!(alice.try_send(&group, "queued").unwrap_err().must_wait());
+        assert_eq!(alice.try_send(&group, "queued").unwrap_err().class(), ErrorClass::Congested);
         alice.remove(&group, "carol");
         relay.lock().is_full = false;
         relay.lock().is_sender_full = false;
@@ -280,7 +280,7 @@ fn new_device_signs_in_and_removes_a_thief_although_a_quota_is_full() {
     let mut tablet = Device::unlinked(&relay, "alice-tablet");
     run(tablet.groups.link(&phrase("alice"))).unwrap();
     let removal = run(tablet.groups.remove_device(&phrase("alice"), "alice"));
-    assert!(removal.err().is_none_or(|error| error.must_wait()));
+    assert!(removal.err().is_none_or(|error| error.class() == ErrorClass::Congested));
     let roster = relay.lock().data.groups[&group].roster.clone().unwrap();
     assert!(!roster.is_listed(&user("alice"), &key("alice")));
 }
@@ -291,7 +291,7 @@ fn sync_reads_the_groups_although_full_disks_reject_its_uploads() {
     alice.send(&group, "waiting");
     relay.lock().data.packages.clear();
     relay.lock().has_full_disks = true;
-    assert!(run(bob.groups.sync()).unwrap_err().must_wait());
+    assert_eq!(run(bob.groups.sync()).unwrap_err().class(), ErrorClass::Overloaded);
     bob.take_events().unwrap();
     assert_eq!(bob.messages(), [(Some(user("alice")), "waiting".into())]);
 }

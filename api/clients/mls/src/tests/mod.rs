@@ -16,5 +16,6 @@ mod recovery;
 mod relay;
 mod restores;
 mod reviews;
+mod stored_groups;
 mod support;
 mod unreachable_members;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::relay::Relay;
 pub(super) use crate::{
-    Bytes, ChangeKind, Digest, EndReason, Error, EventKind, GroupInfo, GroupStatus, Key,
+    Bytes, ChangeKind, Digest, EndReason, Error, ErrorClass, EventKind, GroupInfo, GroupStatus, Key,
 };
 use crate::{Groups, Host, HostError, OpenOptions, Request, phrase::UserSecrets};
 
@@ -34,6 +34,8 @@ pub(super) struct TestHost {
     /// has one step before it takes effect and one step after.
     pub(super) steps_left: usize,
     pub(super) is_offline: bool,
+    /// The number of writes that have taken effect.
+    pub(super) writes: usize,
 }
 
 fn unreachable() -> HostError {
@@ -59,6 +61,7 @@ impl Host for TestHost {
 
     async fn write(&mut self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
         self.step()?;
+        self.writes += 1;
         match record {
             Some(record) => self.records.insert(name, record),
             None => self.records.remove(&name),
@@ -112,6 +115,7 @@ impl Device {
             records: BTreeMap::new(),
             steps_left: 0,
             is_offline: false,
+            writes: 0,
         };
         Self { id: id.into(), groups: open(host, None).unwrap(), events: Vec::new(), accepts: true }
     }

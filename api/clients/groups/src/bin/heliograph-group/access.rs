@@ -15,8 +15,8 @@ use heliograph_cli::{
 use heliograph_client::{DeviceKey, MailboxCursor, RelayDevice};
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_group::{
-    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, Key, STORE_LOCKED, device_record,
-    generate_phrase, host_error,
+    Bytes, Error, ErrorClass, Event, GroupClient, GroupInfo, GroupOptions, Key, STORE_LOCKED,
+    device_record, generate_phrase, host_error,
 };
 use tokio::time::{Instant, sleep};
 
@@ -116,8 +116,11 @@ impl Access {
             if notices.all(|notice| notice.is_some() && handled.contains(notice)) {
                 return Ok(());
             }
-            match groups.handle_notices(&entries).await {
-                Err(error) if !error.must_wait() => return Err(error),
+            let result = groups.handle_notices(&entries).await;
+            match result.as_ref().map_err(Error::class) {
+                Err(ErrorClass::Unavailable | ErrorClass::Deferred | ErrorClass::Permanent) => {
+                    return result;
+                }
                 _ => cursor.advance(&entries).map_err(host_error)?,
             }
             handled.extend(entries.into_iter().map(|entry| entry.notice));
@@ -237,7 +240,7 @@ pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Er
 /// Turns a blocked write or a group's permanent fault into a warning, so the user can repair it.
 pub(super) fn warn_if_refused(result: Result<(), Error>) -> Result<(), Error> {
     match result {
-        Err(error) if !error.is_refusal() && !error.must_wait() => return Err(error),
+        Err(error) if error.class() == ErrorClass::Unavailable => return Err(error),
         Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
         Ok(()) => {}
     }
