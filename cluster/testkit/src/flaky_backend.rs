@@ -1,4 +1,4 @@
-//! A test backend that simulates lost responses, a distant leader or a full quota.
+//! Clients that simulate lost responses, a distant leader or a full quota.
 
 use std::{
     sync::{
@@ -8,129 +8,71 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt as _, future::BoxFuture};
-use heliograph_cluster_api::entities::{
-    ChangeCause, CommitOutcome, Deletion, Entities, EntityBackend, EntityError, EntityId,
-    EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
-    OwnedPage, RowRange,
-};
-use tokio::time::Instant;
+use heliograph_cluster_api::entities::{CommitOutcome, Entities, EntityError, EntityView};
+
+use crate::interceptor::{Interceptor, ProposeCall, ReadCall, intercept};
 
 /// Returns a client that submits every third proposal twice, as if the first response was lost.
 pub fn with_lost_responses(entities: &Entities) -> Entities {
-    let proposals = Some(AtomicU64::new(0));
-    Entities::new(Arc::new(FlakyBackend { proposals, ..FlakyBackend::new(entities) }))
+    intercept(entities, Arc::new(LostResponses { proposals: AtomicU64::new(0) }))
 }
 
 /// Returns a client whose reads and proposals each take `round_trip`.
 pub fn with_round_trip(entities: &Entities, round_trip: Duration) -> Entities {
-    Entities::new(Arc::new(FlakyBackend { round_trip, ..FlakyBackend::new(entities) }))
+    intercept(entities, Arc::new(RoundTrip(round_trip)))
 }
 
 /// Returns a client whose networks have used up their quotas while `is_full` is set. A change then
 /// fails if it writes a row, unless it ignores the quota.
 pub fn with_full_quota(entities: &Entities, is_full: Arc<AtomicBool>) -> Entities {
-    Entities::new(Arc::new(FlakyBackend { is_full, ..FlakyBackend::new(entities) }))
+    intercept(entities, Arc::new(FullQuota { is_full }))
 }
 
-struct FlakyBackend {
-    inner: Arc<dyn EntityBackend>,
-    /// The number of proposals so far, or `None` if no response is lost.
-    proposals: Option<AtomicU64>,
-    round_trip: Duration,
+struct LostResponses {
+    proposals: AtomicU64,
+}
+
+impl Interceptor for LostResponses {
+    async fn propose(&self, call: ProposeCall<'_>) -> Result<CommitOutcome, EntityError> {
+        if self.proposals.fetch_add(1, Ordering::Relaxed).is_multiple_of(3) {
+            let _ = call.clone().forward().await;
+        }
+        call.forward().await
+    }
+}
+
+struct RoundTrip(Duration);
+
+impl RoundTrip {
+    async fn delay<T>(&self, response: impl Future<Output = T>) -> T {
+        if !self.0.is_zero() {
+            tokio::time::sleep(self.0).await;
+        }
+        response.await
+    }
+}
+
+impl Interceptor for RoundTrip {
+    async fn read(&self, call: ReadCall<'_>) -> Result<EntityView, EntityError> {
+        self.delay(call.forward()).await
+    }
+
+    async fn propose(&self, call: ProposeCall<'_>) -> Result<CommitOutcome, EntityError> {
+        self.delay(call.forward()).await
+    }
+}
+
+struct FullQuota {
     is_full: Arc<AtomicBool>,
 }
 
-impl FlakyBackend {
-    fn new(entities: &Entities) -> Self {
-        let (inner, is_full) = (entities.backend(), Arc::default());
-        Self { inner, proposals: None, round_trip: Duration::ZERO, is_full }
-    }
-
-    fn delay<'a, T: Send + 'a>(&self, response: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
-        if self.round_trip.is_zero() {
-            return response;
-        }
-        Box::pin(tokio::time::sleep(self.round_trip).then(|()| response))
-    }
-}
-
-impl EntityBackend for FlakyBackend {
-    fn read<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
-        self.delay(self.inner.read(entity, ranges, lock_for, deadline))
-    }
-
-    fn propose<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        proposal: EntityProposal,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        let change = &proposal.change;
+impl Interceptor for FullQuota {
+    async fn propose(&self, call: ProposeCall<'_>) -> Result<CommitOutcome, EntityError> {
+        let change = &call.proposal.change;
         let needs_room = change.owner.is_some() && change.rows.iter().any(|row| row.1.is_some());
         if needs_room && !change.ignores_quota && self.is_full.load(Ordering::Relaxed) {
-            return Box::pin(std::future::ready(Err(EntityError::NetworkQuotaExceeded)));
+            return Err(EntityError::NetworkQuotaExceeded);
         }
-        let number = self.proposals.as_ref().map(|count| count.fetch_add(1, Ordering::Relaxed));
-        if number.is_none_or(|number| !number.is_multiple_of(3)) {
-            return self.delay(self.inner.propose(entity, proposal, deadline));
-        }
-        Box::pin(async move {
-            // Submit the proposal twice and discard the first response, to simulate a retry after a
-            // lost response.
-            let _ = self.inner.propose(entity, proposal.clone(), deadline).await;
-            self.inner.propose(entity, proposal, deadline).await
-        })
-    }
-
-    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        self.inner.watch(entity)
-    }
-
-    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        self.inner.indexes(kind)
-    }
-
-    fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
-        self.inner.index_parts(index)
-    }
-
-    fn find_owned<'a>(
-        &'a self,
-        deletion: &'a Deletion,
-        from: bytes::Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
-        self.inner.find_owned(deletion, from, deadline)
-    }
-
-    fn handlers(&self) -> &HandlerRegistry {
-        self.inner.handlers()
-    }
-
-    fn features(&self) -> u64 {
-        self.inner.features()
-    }
-
-    fn secrets(&self) -> Result<heliograph_cluster_api::Secrets, EntityError> {
-        self.inner.secrets()
-    }
-
-    fn new_idempotency_key(&self) -> IdempotencyKey {
-        self.inner.new_idempotency_key()
-    }
-
-    fn derive_idempotency_key(
-        &self,
-        owner: &str,
-        name: &str,
-    ) -> Result<IdempotencyKey, EntityError> {
-        self.inner.derive_idempotency_key(owner, name)
+        call.forward().await
     }
 }

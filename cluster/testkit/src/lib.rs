@@ -6,6 +6,7 @@
 //! - [`InMemoryRelay`], [`InMemoryEntities`], [`InMemoryBlobs`] and [`StubAdmin`] each replace one
 //!   service.
 //! - [`TestEntity`] runs transactions synchronously on one entity.
+//! - [`intercept`] lets a test count, delay or fail the calls to entities.
 //! - [`with_lost_responses`] repeats proposals to check that transactions are idempotent.
 //! - [`eventually`] and [`eventually_blocking`] poll until a condition holds.
 //! - [`check_row_samples`] compares a stored type with the fixtures of each format.
@@ -33,6 +34,7 @@ mod admin;
 mod blobs;
 mod entities;
 mod flaky_backend;
+mod interceptor;
 mod ledger;
 mod ports;
 mod relay;
@@ -52,6 +54,7 @@ pub use admin::StubAdmin;
 pub use blobs::InMemoryBlobs;
 pub use entities::InMemoryEntities;
 pub use flaky_backend::{with_full_quota, with_lost_responses, with_round_trip};
+pub use interceptor::{Interceptor, ProposeCall, ReadCall, intercept};
 pub use ports::{free_addr, free_ports};
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 pub use row_samples::{check_msgpack_samples, check_row_samples, check_value_samples};

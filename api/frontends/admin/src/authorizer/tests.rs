@@ -7,14 +7,11 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    BoxFuture, ClusterServices,
-    entities::{
-        ChangeCause, CommitOutcome, Deletion, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OwnedPage,
-        RowRange,
-    },
+    ClusterServices,
+    entities::{EntityError, EntityView},
 };
 use heliograph_server::ProblemCode;
+use heliograph_testkit::{Interceptor, ReadCall, intercept};
 use http::Request;
 
 use super::*;
@@ -23,71 +20,20 @@ use crate::credentials::Credential;
 const FILE_TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 /// An entity backend that can lose its quorum.
+#[derive(Default)]
 struct Backend {
-    inner: Arc<dyn EntityBackend>,
     is_down: AtomicBool,
     reads: AtomicU64,
 }
 
-impl EntityBackend for Backend {
-    fn read<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+impl Interceptor for Backend {
+    async fn read(&self, call: ReadCall<'_>) -> Result<EntityView, EntityError> {
         self.reads.fetch_add(1, Relaxed);
-        match self.is_down.load(Relaxed) {
-            true => Box::pin(async { Err(EntityError::Unavailable) }),
-            false => self.inner.read(entity, ranges, lock_for, deadline),
+        if self.is_down.load(Relaxed) {
+            Err(EntityError::Unavailable)
+        } else {
+            call.forward().await
         }
-    }
-
-    fn propose<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        proposal: EntityProposal,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        self.inner.propose(entity, proposal, deadline)
-    }
-
-    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        self.inner.watch(entity)
-    }
-
-    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        self.inner.indexes(kind)
-    }
-
-    fn find_owned<'a>(
-        &'a self,
-        deletion: &'a Deletion,
-        from: bytes::Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
-        self.inner.find_owned(deletion, from, deadline)
-    }
-
-    fn handlers(&self) -> &HandlerRegistry {
-        self.inner.handlers()
-    }
-
-    fn features(&self) -> u64 {
-        self.inner.features()
-    }
-
-    fn secrets(&self) -> Result<heliograph_cluster_api::Secrets, EntityError> {
-        self.inner.secrets()
-    }
-
-    fn new_idempotency_key(&self) -> IdempotencyKey {
-        self.inner.new_idempotency_key()
-    }
-
-    fn derive_idempotency_key(&self, a: &str, b: &str) -> Result<IdempotencyKey, EntityError> {
-        self.inner.derive_idempotency_key(a, b)
     }
 }
 
@@ -101,13 +47,10 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let cluster = heliograph_testkit::cluster();
-        let backend = Arc::new(Backend {
-            inner: cluster.entities.backend(),
-            is_down: false.into(),
-            reads: 0.into(),
-        });
+        let backend = Arc::new(Backend::default());
         let other_node = Credentials::new(&cluster);
-        let cluster = ClusterServices { entities: Entities::new(backend.clone()), ..cluster };
+        let cluster =
+            ClusterServices { entities: intercept(&cluster.entities, backend.clone()), ..cluster };
         let (token, cookie) = (AdminToken::from_text(FILE_TOKEN).unwrap(), Cookie::session(false));
         let credentials = Credentials::new(&cluster);
         let guard = Authorizer::new(token, credentials, cluster.entities, Some(cookie));

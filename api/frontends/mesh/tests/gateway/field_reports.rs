@@ -3,20 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use heliograph_cluster_api::{
-    ClusterServices, Secrets,
-    entities::{
-        ChangeCause, CommitOutcome, Deletion, Entities, EntityBackend, EntityError, EntityId,
-        EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
-        OwnedPage, RowRange,
-    },
+    ClusterServices,
+    entities::{CommitOutcome, EntityError},
 };
 use heliograph_mesh::{ChannelConfig, MeshConfig, WebAccess};
 use heliograph_mesh_wire::{
     Channel, Data, Envelope, NodeNum, PKI_CHANNEL, PacketBuilder, PortNum, User,
 };
-use heliograph_testkit::eventually;
+use heliograph_testkit::{Interceptor, ProposeCall, eventually, intercept};
 use mqtt_proto::v3::{ConnectReturnCode, Packet as MqttPacket};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -115,7 +110,6 @@ async fn assert_text_is_queued_at_first_gateway(node: &MeshTestNode, sender: &Te
 
 /// An entity backend that rejects all writes during a simulated overload.
 struct OverloadedBackend {
-    inner: Arc<dyn EntityBackend>,
     overloaded_until: Mutex<Instant>,
 }
 
@@ -123,9 +117,11 @@ impl OverloadedBackend {
     /// Returns an in-memory cluster and its backend.
     fn cluster() -> (ClusterServices, Arc<Self>) {
         let cluster = fake_cluster();
-        let inner = cluster.entities.backend();
-        let backend = Arc::new(Self { inner, overloaded_until: Mutex::new(Instant::now()) });
-        (ClusterServices { entities: Entities::new(backend.clone()), ..cluster }, backend)
+        let backend = Arc::new(Self { overloaded_until: Mutex::new(Instant::now()) });
+        (
+            ClusterServices { entities: intercept(&cluster.entities, backend.clone()), ..cluster },
+            backend,
+        )
     }
 
     /// Rejects all writes for the next [`OVERLOAD_DURATION`].
@@ -134,68 +130,10 @@ impl OverloadedBackend {
     }
 }
 
-impl EntityBackend for OverloadedBackend {
-    fn read<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
-        self.inner.read(entity, ranges, lock_for, deadline)
-    }
-
-    fn propose<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        proposal: EntityProposal,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        if Instant::now() < *self.overloaded_until.lock() {
-            return Box::pin(std::future::ready(Err(EntityError::Overloaded)));
-        }
-        self.inner.propose(entity, proposal, deadline)
-    }
-
-    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        self.inner.watch(entity)
-    }
-
-    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        self.inner.indexes(kind)
-    }
-
-    fn find_owned<'a>(
-        &'a self,
-        deletion: &'a Deletion,
-        from: Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
-        self.inner.find_owned(deletion, from, deadline)
-    }
-
-    fn handlers(&self) -> &HandlerRegistry {
-        self.inner.handlers()
-    }
-
-    fn features(&self) -> u64 {
-        self.inner.features()
-    }
-
-    fn secrets(&self) -> Result<Secrets, EntityError> {
-        self.inner.secrets()
-    }
-
-    fn new_idempotency_key(&self) -> IdempotencyKey {
-        self.inner.new_idempotency_key()
-    }
-
-    fn derive_idempotency_key(
-        &self,
-        owner: &str,
-        name: &str,
-    ) -> Result<IdempotencyKey, EntityError> {
-        self.inner.derive_idempotency_key(owner, name)
+impl Interceptor for OverloadedBackend {
+    async fn propose(&self, call: ProposeCall<'_>) -> Result<CommitOutcome, EntityError> {
+        let is_overloaded = Instant::now() < *self.overloaded_until.lock();
+        if is_overloaded { Err(EntityError::Overloaded) } else { call.forward().await }
     }
 }
 

@@ -17,20 +17,17 @@ use base64::{
 use ed25519_dalek::SigningKey;
 use futures_util::future::{join_all, select_all};
 use heliograph_cluster_api::{
-    AcceptPolicy, ApiKey, Auth as _, BoxFuture, ClusterServices, ContactChange, ContactState,
-    Contacts as _, Messaging as _, Quota, Registration, RegistrationProof, Secrets, WakeReason,
-    WakeUp,
-    entities::{
-        ChangeCause, ChangeSet, CommitOutcome, Deletion, Entities, EntityBackend, EntityError,
-        EntityId, EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry,
-        IdempotencyKey, OwnedPage, RowRange,
-    },
+    AcceptPolicy, ApiKey, Auth as _, ClusterServices, ContactChange, ContactState, Contacts as _,
+    Messaging as _, Quota, Registration, RegistrationProof, WakeReason, WakeUp,
+    entities::{ChangeSet, CommitOutcome, EntityError, EntityView},
     model::DeviceId,
     storage::device_hash,
 };
 use heliograph_mosa_wire::groups::{GroupLog, RosterEnd};
 use heliograph_roster::{Change, DeviceRecord, Digest, Key, LinkProof, Record};
-use heliograph_testkit::{InMemoryBlobs, eventually};
+use heliograph_testkit::{
+    InMemoryBlobs, Interceptor, ProposeCall, ReadCall, eventually, intercept,
+};
 use serde_json::{Value, json};
 use tokio::{sync::RwLock, time::Instant};
 
@@ -703,88 +700,34 @@ async fn members_download_a_file_that_was_shared_before_their_removal() {
 /// A backend that counts and pauses proposals, and rejects Carol's group messages and all
 /// single-use key packages. It never answers the first read of a log after position 7.
 struct Gate {
-    inner: Arc<dyn EntityBackend>,
     pause: Arc<RwLock<()>>,
     proposals: Arc<AtomicUsize>,
     rejection: EntityError,
     has_stalled: std::sync::atomic::AtomicBool,
 }
 
-impl EntityBackend for Gate {
-    fn read<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+impl Interceptor for Gate {
+    async fn read(&self, call: ReadCall<'_>) -> Result<EntityView, EntityError> {
         let eighth = [&b"e"[..], &8_u64.to_be_bytes()].concat();
-        if ranges.iter().any(|range| range.from == eighth) && !self.has_stalled.swap(true, SeqCst) {
-            return Box::pin(std::future::pending());
+        let is_eighth = call.ranges.iter().any(|range| range.from == eighth);
+        if is_eighth && !self.has_stalled.swap(true, SeqCst) {
+            return std::future::pending().await;
         }
-        self.inner.read(entity, ranges, lock_for, deadline)
+        call.forward().await
     }
 
-    fn propose<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        proposal: EntityProposal,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        Box::pin(async move {
-            let ChangeSet { rows, row_owners, .. } = &proposal.change;
-            if row_owners.values().any(|owner| owner.user == device_hash("carol"))
-                || rows.iter().any(|(key, _)| key.starts_with(b"p/"))
-            {
-                return Err(self.rejection);
-            }
-            let _open = self.pause.read().await;
-            let outcome = self.inner.propose(entity, proposal, deadline).await?;
-            // The test cluster repeats every third proposal, which then conflicts with itself.
-            self.proposals.fetch_add(usize::from(outcome != CommitOutcome::Conflict), SeqCst);
-            Ok(outcome)
-        })
-    }
-
-    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        self.inner.watch(entity)
-    }
-
-    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        self.inner.indexes(kind)
-    }
-
-    fn find_owned<'a>(
-        &'a self,
-        deletion: &'a Deletion,
-        from: bytes::Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
-        self.inner.find_owned(deletion, from, deadline)
-    }
-
-    fn handlers(&self) -> &HandlerRegistry {
-        self.inner.handlers()
-    }
-
-    fn features(&self) -> u64 {
-        self.inner.features()
-    }
-
-    fn secrets(&self) -> Result<Secrets, EntityError> {
-        self.inner.secrets()
-    }
-
-    fn new_idempotency_key(&self) -> IdempotencyKey {
-        self.inner.new_idempotency_key()
-    }
-
-    fn derive_idempotency_key(
-        &self,
-        owner: &str,
-        name: &str,
-    ) -> Result<IdempotencyKey, EntityError> {
-        self.inner.derive_idempotency_key(owner, name)
+    async fn propose(&self, call: ProposeCall<'_>) -> Result<CommitOutcome, EntityError> {
+        let ChangeSet { rows, row_owners, .. } = &call.proposal.change;
+        if row_owners.values().any(|owner| owner.user == device_hash("carol"))
+            || rows.iter().any(|(key, _)| key.starts_with(b"p/"))
+        {
+            return Err(self.rejection);
+        }
+        let _open = self.pause.read().await;
+        let outcome = call.forward().await?;
+        // The test cluster repeats every third proposal, which then conflicts with itself.
+        self.proposals.fetch_add(usize::from(outcome != CommitOutcome::Conflict), SeqCst);
+        Ok(outcome)
     }
 }
 
@@ -825,9 +768,8 @@ pub(super) fn start_gated(
     config.mosa.request_timeout = Duration::from_secs(60);
     let server = server_builder(config).start_with(|cluster| {
         let (pause, proposals) = (Arc::clone(&pause), Arc::clone(&proposals));
-        let (inner, has_stalled) = (cluster.entities.backend(), false.into());
-        let gate = Gate { inner, pause, proposals, rejection, has_stalled };
-        ClusterServices { entities: Entities::new(Arc::new(gate)), ..cluster }
+        let gate = Gate { pause, proposals, rejection, has_stalled: false.into() };
+        ClusterServices { entities: intercept(&cluster.entities, Arc::new(gate)), ..cluster }
     });
     (server, pause, proposals)
 }

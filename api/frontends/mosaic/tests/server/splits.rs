@@ -9,17 +9,14 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    BoxFuture,
     entities::{
-        ChangeCause, CommitOutcome, Deletion, Entities, EntityBackend, EntityError, EntityId,
-        EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
-        OwnedPage, RowRange,
+        Entities, EntityBackend, EntityError, EntityId, EntityKind, EntityView,
         index::{self, IndexId},
     },
     model::EntityKey,
 };
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, Record, ResultCode};
-use tokio::time::Instant;
+use heliograph_testkit::{Interceptor, ReadCall, intercept};
 
 use crate::{QUERY_ID, TestNode, draft, get, query, subscribe, user_key, with_timeout};
 
@@ -28,7 +25,6 @@ const INITIAL_SHARDS: u16 = 3;
 
 /// Presents each index of the in-memory backend as several parts, as a cluster does after splits.
 struct SplittingBackend {
-    inner: Arc<dyn EntityBackend>,
     /// The number of parts of each index. It takes the place of the end slot in index ids.
     parts: AtomicU16,
     /// All shards are split when an index read counts this down from 1 to 0.
@@ -37,14 +33,9 @@ struct SplittingBackend {
 
 impl SplittingBackend {
     async fn start_node() -> (TestNode, Arc<Self>) {
-        let mut backend = None;
-        let wrap = |entities: Entities| {
-            let (inner, parts) = (entities.backend(), AtomicU16::new(1));
-            let splitting = Arc::new(Self { inner, parts, reads_until_split: AtomicU16::new(0) });
-            Entities::new(backend.insert(splitting).clone())
-        };
-        let node = TestNode::start_with_entities(|config| config, wrap).await;
-        (node, backend.unwrap())
+        let backend = Arc::new(Self { parts: 1.into(), reads_until_split: 0.into() });
+        let wrap = |entities: Entities| intercept(&entities, backend.clone());
+        (TestNode::start_with_entities(|config| config, wrap).await, backend)
     }
 
     fn split_at_read(&self, number: u16) {
@@ -59,13 +50,13 @@ impl SplittingBackend {
         let parts = self.parts();
         (0..INITIAL_SHARDS * parts).map(move |shard| IndexId { kind, shard, end_slot: Some(parts) })
     }
+}
 
-    async fn read_index(
-        &self,
-        IndexId { kind, shard, end_slot }: IndexId,
-        ranges: Vec<RowRange>,
-        deadline: Instant,
-    ) -> Result<EntityView, EntityError> {
+impl Interceptor for SplittingBackend {
+    async fn read(&self, call: ReadCall<'_>) -> Result<EntityView, EntityError> {
+        let Some(IndexId { kind, shard, end_slot }) = IndexId::parse(call.entity) else {
+            return call.forward().await;
+        };
         let count_down = |reads: u16| reads.checked_sub(1);
         let order = Ordering::Relaxed;
         if self.reads_until_split.try_update(order, order, count_down) == Ok(1) {
@@ -78,83 +69,32 @@ impl SplittingBackend {
             u16::from(hash) % parts == shard / INITIAL_SHARDS
         };
         let whole = index::entity_id(kind, shard % INITIAL_SHARDS);
-        let view = self.inner.read(&whole, ranges, None, deadline).await?;
+        let mut call: ReadCall<'_> = call;
+        call.entity = &whole;
+        let view = call.forward().await?;
         let rows = view.rows.into_iter().filter_map(|(key, value)| {
             index::filter_row(&key, value, is_owned).map(|value| (key, value))
         });
         Ok(EntityView { rows: rows.collect(), ..view })
     }
-}
 
-impl EntityBackend for SplittingBackend {
-    fn read<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
-        match IndexId::parse(entity) {
-            Some(index) => Box::pin(self.read_index(index, ranges, deadline)),
-            None => self.inner.read(entity, ranges, lock_for, deadline),
-        }
-    }
-
-    fn propose<'a>(
-        &'a self,
-        entity: &'a EntityId,
-        proposal: EntityProposal,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        self.inner.propose(entity, proposal, deadline)
-    }
-
-    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        self.inner.watch(entity)
-    }
-
-    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
+    fn indexes(
+        &self,
+        _: &dyn EntityBackend,
+        kind: EntityKind,
+    ) -> Result<Vec<EntityId>, EntityError> {
         Ok(self.current(kind).map(IndexId::entity_id).collect())
     }
 
-    fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
+    fn index_parts(
+        &self,
+        _: &dyn EntityBackend,
+        index: &EntityId,
+    ) -> Result<Vec<EntityId>, EntityError> {
         let IndexId { kind, shard, end_slot } = IndexId::parse(index).unwrap();
         let old_shards = INITIAL_SHARDS * end_slot.unwrap();
         let parts = self.current(kind).filter(|part| part.shard % old_shards == shard);
         Ok(parts.map(IndexId::entity_id).collect())
-    }
-
-    fn find_owned<'a>(
-        &'a self,
-        deletion: &'a Deletion,
-        from: bytes::Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
-        self.inner.find_owned(deletion, from, deadline)
-    }
-
-    fn handlers(&self) -> &HandlerRegistry {
-        self.inner.handlers()
-    }
-
-    fn features(&self) -> u64 {
-        self.inner.features()
-    }
-
-    fn secrets(&self) -> Result<heliograph_cluster_api::Secrets, EntityError> {
-        self.inner.secrets()
-    }
-
-    fn new_idempotency_key(&self) -> IdempotencyKey {
-        self.inner.new_idempotency_key()
-    }
-
-    fn derive_idempotency_key(
-        &self,
-        owner: &str,
-        name: &str,
-    ) -> Result<IdempotencyKey, EntityError> {
-        self.inner.derive_idempotency_key(owner, name)
     }
 }
 
