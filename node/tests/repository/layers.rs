@@ -30,6 +30,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-tasks", &[]),
     // Any crate may use this crate for its bounded tables.
     ("heliograph-cache", &[]),
+    // Any crate may use this crate to limit a log line that can repeat.
+    ("heliograph-log-throttle", &[]),
     // Any crate may use this crate to read the files that people write.
     ("heliograph-text-file", &[]),
     // Any crate may use this crate to configure TLS.
@@ -309,6 +311,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
                 "heliograph-workspace-hack",
                 "heliograph-tasks",
                 "heliograph-cache",
+                "heliograph-log-throttle",
                 "heliograph-text-file",
                 "heliograph-tls",
                 "heliograph-xeddsa",

@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
+use heliograph_log_throttle::LogThrottle;
 use http::StatusCode;
-use tokio::time::Instant;
 
 use crate::{dependency::Dependency, error::RequestError};
 
@@ -57,26 +57,16 @@ const USER_WARNING_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings(BTreeMap::new()));
 
-/// For each dependency and outcome, the earliest time of the next warning, and the number of
-/// failures since the last warning. Failures that users cause therefore cannot hide other failures.
-struct Warnings(BTreeMap<(Dependency, &'static str), (Instant, u64)>);
+/// A throttle for each dependency and outcome, so that failures that users cause cannot hide other
+/// failures.
+struct Warnings(BTreeMap<(Dependency, &'static str), LogThrottle>);
 
 impl Warnings {
     /// Returns the number of suppressed warnings if a warning is due.
-    fn throttle(
-        &mut self,
-        dependency: Dependency,
-        outcome: &'static str,
-        now: Instant,
-    ) -> Option<u64> {
-        let (due_at, suppressed) = self.0.entry((dependency, outcome)).or_insert((now, 0));
-        if now < *due_at {
-            *suppressed += 1;
-            return None;
-        }
+    fn admit(&mut self, dependency: Dependency, outcome: &'static str) -> Option<u64> {
         let is_user = dependency.has_user_hosts();
-        *due_at = now + if is_user { USER_WARNING_INTERVAL } else { WARNING_INTERVAL };
-        Some(std::mem::take(suppressed))
+        let interval = if is_user { USER_WARNING_INTERVAL } else { WARNING_INTERVAL };
+        self.0.entry((dependency, outcome)).or_insert_with(|| LogThrottle::new(interval)).admit()
     }
 }
 
@@ -86,7 +76,7 @@ pub(crate) fn record(dependency: Dependency, host: Option<&str>, error: Option<&
     metrics::counter!(REQUESTS, "dependency" => name, "outcome" => outcome).increment(1);
     let Some(error) = error else { return };
     let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
-    let Some(suppressed) = warnings.throttle(dependency, outcome, Instant::now()) else { return };
+    let Some(suppressed) = warnings.admit(dependency, outcome) else { return };
     drop(warnings);
     tracing::warn!(
         dependency = name,
@@ -122,10 +112,12 @@ fn outcome(dependency: Dependency, error: Option<&RequestError>) -> &'static str
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::{Instant, sleep_until};
+
     use super::*;
 
-    #[test]
-    fn warnings_are_throttled_separately_for_each_dependency_and_outcome() {
+    #[tokio::test(start_paused = true)]
+    async fn warnings_are_throttled_separately_for_each_dependency_and_outcome() {
         let (mut warnings, now) = (Warnings(BTreeMap::new()), Instant::now());
         let later = now + WARNING_INTERVAL;
         for (dependency, outcome, at, expected) in [
@@ -135,11 +127,12 @@ mod tests {
             (Dependency::Billing, "timeout", now, None),
             (Dependency::Billing, "rejected", now, Some(0)),
             (Dependency::Billing, "timeout", later, Some(2)),
-            (Dependency::Billing, "timeout", later + WARNING_INTERVAL, Some(0)),
             (Dependency::Webhooks, "timeout", later, None),
+            (Dependency::Billing, "timeout", later + WARNING_INTERVAL, Some(0)),
             (Dependency::Webhooks, "timeout", now + USER_WARNING_INTERVAL, Some(1)),
         ] {
-            assert_eq!(warnings.throttle(dependency, outcome, at), expected, "{dependency:?}");
+            sleep_until(at).await;
+            assert_eq!(warnings.admit(dependency, outcome), expected, "{dependency:?}");
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use heliograph_log_throttle::LogThrottle;
 use heliograph_storage::{BlobId, BlobKey, GroupId};
 use heliograph_transport::{Lane, NodeId};
-use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
@@ -72,9 +72,8 @@ component! {
     } state {
         /// Limits chunk downloads to [`MAX_CONCURRENT_TRANSFERS`].
         download_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_TRANSFERS),
-        /// Rate-limits the logging of failed reads of lost blobs. Holds the time of the last log
-        /// line, and the number of such reads since then.
-        lost_reads: Mutex<(Option<Instant>, u64)>,
+        /// Limits the log line about failed reads of lost blobs.
+        lost_reads: LogThrottle = LogThrottle::new(LOST_READ_LOG_INTERVAL),
     }
 }
 
@@ -178,13 +177,7 @@ impl BlobReader {
     /// before any replica has raised its alarm for lost blobs.
     fn report_lost_read(&self, group: GroupId) {
         ::metrics::counter!(metrics::LOST_BLOB_READS_TOTAL).increment(1);
-        let (last_logged, suppressed) = &mut *self.lost_reads.lock();
-        if last_logged.is_some_and(|last_logged| last_logged.elapsed() < LOST_READ_LOG_INTERVAL) {
-            *suppressed += 1;
-            return;
-        }
-        *last_logged = Some(Instant::now());
-        let suppressed = std::mem::take(suppressed);
+        let Some(suppressed) = self.lost_reads.admit() else { return };
         tracing::error!(group = group.0, suppressed, "read failed, every copy of a blob is lost");
     }
 }

@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::{Feature, entities::Transaction};
+use heliograph_log_throttle::LogThrottle;
 use heliograph_mesh_wire::api::GatewayDiagnosis;
 use heliograph_tasks::Supervisor;
 use metrics::gauge;
@@ -159,14 +160,15 @@ impl GatewayReporter {
 
     /// Runs the task. Never returns.
     async fn run(self: Arc<Self>) {
-        let (mut last_heartbeat, mut last_logged) = (None, BTreeMap::new());
+        let (mut last_heartbeat, warnings) =
+            (None, PROBLEMS.map(|_| LogThrottle::new(LOG_INTERVAL)));
         loop {
             // Some diagnoses depend on the time, so the timeout also starts a round.
             let _ = timeout(HEARTBEAT_INTERVAL, self.changed.notified()).await;
             sleep(ROUND_INTERVAL).await;
             self.write_failed_logins().await;
             self.write_reports(&mut last_heartbeat).await;
-            self.publish_problems(&mut last_logged);
+            self.publish_problems(&warnings);
         }
     }
 
@@ -243,17 +245,15 @@ impl GatewayReporter {
     }
 
     /// Counts the misconfigured gateways for the metric, and logs each kind of problem.
-    fn publish_problems(&self, last_logged: &mut BTreeMap<GatewayDiagnosis, Instant>) {
+    fn publish_problems(&self, warnings: &[LogThrottle; PROBLEMS.len()]) {
         let (mut counts, now_ms) = (BTreeMap::<_, u32>::new(), self.cluster.now_ms());
         for entry in self.state.lock().connections.values().filter(|it| !it.report.is_closed) {
             *counts.entry(diagnose_connection(&entry.report, now_ms)).or_default() += 1;
         }
-        for (diagnosis, reason) in PROBLEMS {
+        for ((diagnosis, reason), warning) in PROBLEMS.into_iter().zip(warnings) {
             let gateways = counts.get(&diagnosis).copied().unwrap_or_default();
             gauge!(MISCONFIGURED_GATEWAYS, "reason" => reason).set(gateways);
-            let is_due = last_logged.get(&diagnosis).is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
-            if gateways > 0 && is_due {
-                last_logged.insert(diagnosis, Instant::now());
+            if gateways > 0 && warning.admit().is_some() {
                 tracing::warn!(
                     reason,
                     gateways,

@@ -3,11 +3,11 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::Relay;
+use heliograph_log_throttle::LogThrottle;
 use http::HeaderMap;
-use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
-    time::{Instant, sleep},
+    time::sleep,
 };
 
 use crate::{
@@ -49,9 +49,8 @@ pub(crate) struct ListenerState {
     /// The relay service, which supplies the per-address limits and bans that the operator has set.
     /// `None` on the admin and health ports.
     relay: Option<Arc<dyn Relay>>,
-    /// Time of the last warning about a rate-limited proxy, and the number of warnings suppressed
-    /// since.
-    last_warning: Mutex<Option<(Instant, u64)>>,
+    /// Limits the warning about a rate-limited proxy.
+    proxy_warning: LogThrottle,
 }
 
 /// Counts one connection toward the listener's connection limits until it is dropped.
@@ -82,7 +81,7 @@ impl ListenerState {
             forwarding_header: config.forwarding_header,
             proxy_protocol: config.proxy_protocol.clone(),
             relay,
-            last_warning: Mutex::default(),
+            proxy_warning: LogThrottle::new(WARNING_INTERVAL),
         })
     }
 
@@ -169,14 +168,7 @@ impl ListenerState {
         if !self.is_trusted_proxy(address) {
             return;
         }
-        let (now, mut last_warning) = (Instant::now(), self.last_warning.lock());
-        if let Some((at, suppressed)) = &mut *last_warning
-            && now < *at + WARNING_INTERVAL
-        {
-            *suppressed += 1;
-            return;
-        }
-        let suppressed = last_warning.replace((now, 0)).map_or(0, |(_, suppressed)| suppressed);
+        let Some(suppressed) = self.proxy_warning.admit() else { return };
         tracing::warn!(
             suppressed,
             "requests were rejected because all clients behind a trusted proxy share the limits \
@@ -305,8 +297,9 @@ mod tests {
             state.admit_request(&spoofed, proxy).is_err()
                 && state.admit_request(&spoofed, proxy).is_err()
         );
+        state.proxy_warning.end_interval();
         assert_eq!(
-            state.last_warning.lock().map(|(_, suppressed)| suppressed),
+            state.proxy_warning.admit(),
             Some(1),
             "the second warning about the proxy's limit should not be logged"
         );

@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
+use heliograph_log_throttle::LogThrottle;
 use metrics::counter;
-use parking_lot::Mutex;
 use ppp::{PartialResult as _, v1, v2};
 use tokio::{
     io::AsyncReadExt as _,
     net::TcpStream,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 use crate::{ProxyProtocolConfig, Subnet, metrics::PROXY_HEADER_FAILURES};
@@ -56,7 +56,7 @@ struct Header {
 /// Reads the headers on one listener.
 pub(crate) struct HeaderReader {
     config: ProxyProtocolConfig,
-    last_warning: Mutex<Option<Instant>>,
+    warning: LogThrottle,
 }
 
 impl HeaderReader {
@@ -64,7 +64,7 @@ impl HeaderReader {
     pub(crate) fn new(config: &ProxyProtocolConfig, listen: SocketAddr) -> Self {
         let is_enabled = config.listeners.contains(&listen);
         let config = if is_enabled { config.clone() } else { ProxyProtocolConfig::default() };
-        Self { config, last_warning: Mutex::default() }
+        Self { config, warning: LogThrottle::new(WARNING_INTERVAL) }
     }
 
     /// Returns `true` if `peer` is a load balancer that may send a header.
@@ -91,16 +91,15 @@ impl HeaderReader {
 
     fn record_failure(&self, peer: IpAddr, error: &HeaderError) {
         counter!(PROXY_HEADER_FAILURES).increment(1);
-        let (now, mut last_warning) = (Instant::now(), self.last_warning.lock());
         // Some load balancers send the header only with the client's first byte, so any idle client
         // can cause a timeout.
         if *error != HeaderError::Timeout
-            && last_warning.is_none_or(|last| now >= last + WARNING_INTERVAL)
+            && let Some(suppressed) = self.warning.admit()
         {
-            *last_warning = Some(now);
             tracing::warn!(
                 load_balancer = %peer,
                 %error,
+                suppressed,
                 "closed a connection without a valid PROXY protocol header; enable the protocol on \
                  the load balancer, or remove its address from `proxy-protocol.trusted-networks`"
             );
