@@ -139,6 +139,18 @@ impl ClusterClient {
         self.entities.transact(entity, key, self.deadline(), body)
     }
 
+    /// Like [`Self::transact`], for a result that is too large to store with the idempotency key.
+    /// After a lost response, the result may come from a run of `body` that saw its own writes.
+    pub(crate) async fn transact_and_read<T>(
+        &self,
+        entity: &EntityId,
+        mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
+    ) -> Result<T, ClusterError> {
+        let mut result = None;
+        self.transact(entity, |txn| body(txn).map(|value| result = Some(value))).await?;
+        Ok(result.ok_or(EntityError::Unavailable)?)
+    }
+
     /// Runs a transaction that reads nothing.
     pub(crate) fn write(
         &self,

@@ -20,6 +20,15 @@ use crate::{
     },
 };
 
+/// The rows of a radio's entity that concern its other number.
+pub(crate) struct NumberRows(Option<Renumbering>, Option<Reservation>);
+
+impl NumberRows {
+    pub(crate) fn load(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
+        Ok(Self(Renumbering::load(txn)?, Reservation::load(txn)?))
+    }
+}
+
 /// The node numbers of one radio, as one account sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RadioNumbers {
@@ -51,33 +60,38 @@ impl RadioNumbers {
         numbers: &[u32],
     ) -> Result<Vec<Self>, ClusterError> {
         let entities = numbers.iter().copied().map(node_entity).collect();
-        let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((Renumbering::load(txn)?, Reservation::load(txn)?))
-        };
-        let rows = cluster.read_each(entities, read).await?;
-        let accepted = match rows.iter().all(|rows| matches!(rows, (None, None))) {
-            true => AcceptedKeysRow::default(),
-            false => cluster.large().read(&account_entity(account), AcceptedKeysRow::load).await?,
-        };
-        let radios = numbers.iter().zip(rows);
+        let rows = cluster.read_each(entities, NumberRows::load).await?;
+        let accepted = accepted_keys(cluster, account, &rows).await?;
+        let radios = numbers.iter().zip(&rows);
         Ok(radios.map(|(number, rows)| Self::new(*number, rows, &accepted)).collect())
     }
 
-    fn new(
+    /// Like [`Self::find`], for a caller that has read the radio's entity already.
+    pub(crate) async fn from_rows(
+        cluster: &ClusterClient,
+        account: &str,
         number: u32,
-        rows: (Option<Renumbering>, Option<Reservation>),
-        accepted: &AcceptedKeysRow,
-    ) -> Self {
+        rows: &NumberRows,
+    ) -> Result<Self, ClusterError> {
+        let accepted = accepted_keys(cluster, account, std::slice::from_ref(rows)).await?;
+        Ok(Self::new(number, rows, &accepted))
+    }
+
+    fn new(number: u32, rows: &NumberRows, accepted: &AcceptedKeysRow) -> Self {
         // If the account has accepted another key for the old number, it knows another radio there.
         let is_same_radio = |old, key| accepted.get(old).is_none_or(|accepted| accepted == key);
         let unchanged =
             Self { current: number, previous: number, shown: number, blocked_as: number };
-        match rows {
-            (Some(Renumbering { key, old, new, was_public }), _) if is_same_radio(old, key) => {
+        match *rows {
+            NumberRows(Some(Renumbering { key, old, new, was_public }), _)
+                if is_same_radio(old, key) =>
+            {
                 let shown = if was_public || accepted.get(old).is_some() { new } else { number };
                 Self { current: new, previous: old, shown, blocked_as: old }
             }
-            (_, Some(Reservation { key, old, is_pinned: true, .. })) if is_same_radio(old, key) => {
+            NumberRows(_, Some(Reservation { key, old, is_pinned: true, .. }))
+                if is_same_radio(old, key) =>
+            {
                 Self { blocked_as: old, ..unchanged }
             }
             _ => unchanged,
@@ -104,6 +118,18 @@ impl RadioNumbers {
     pub(crate) fn is_blocked(self, txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
         Ok(is_blocked(txn, self.current)? || is_blocked(txn, self.blocked_as)?)
     }
+}
+
+/// Reads the keys that `account` has accepted, unless no radio in `rows` has another number.
+async fn accepted_keys(
+    cluster: &ClusterClient,
+    account: &str,
+    rows: &[NumberRows],
+) -> Result<AcceptedKeysRow, ClusterError> {
+    if rows.iter().all(|rows| matches!(rows, NumberRows(None, None))) {
+        return Ok(AcceptedKeysRow::default());
+    }
+    cluster.large().read(&account_entity(account), AcceptedKeysRow::load).await
 }
 
 /// Returns the ids to show for `radios`, in ascending order and without duplicates.

@@ -1,15 +1,18 @@
 //! Finds the accounts that receive a radio's plaintext message because they have linked the radio.
 
+use futures_util::future::join;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use crate::{
-    cluster::ClusterError,
+    cluster::{ClusterClient, ClusterError},
     model::{
         account::{AccountRow, account_entity},
         node::{RadioLink, node_entity, read_user},
+        node_set::ALLOWED_NODES,
     },
-    nodes::reply_target::{Candidate, Relation},
-    plans::shared_allowlist::has_linked,
+    nodes::{reply_target::Candidate, text_routing::Route},
+    plans::shared_allowlist::linked_by_groups,
+    radio_numbers::RadioNumbers,
     services::Services,
 };
 
@@ -18,31 +21,33 @@ use crate::{
 pub(super) async fn resolve(
     Services { cluster, plans, .. }: &Services,
     radio: u32,
+    route: &Route,
     link: &RadioLink,
 ) -> Result<Option<Candidate>, ClusterError> {
-    // A confirmation ends when the account is deleted. A user who signs in again has none of the
-    // former node numbers, and would escape a STOP for them.
-    if let Some(number) = link.known_as.filter(|_| link.is_confirmed)
-        && cluster.read(&node_entity(number), read_user).await?.as_ref() != Some(&link.account)
-    {
-        return Ok(None);
-    }
-    let account = cluster
-        .large()
-        .get::<AccountRow>(&account_entity(&link.account))
-        .await?
-        .unwrap_or_default();
-    let Some(number) = account.node.as_ref().map(|node| node.number) else { return Ok(None) };
-    if !has_linked(cluster, plans, &link.account, radio).await? {
-        return Ok(None);
-    }
-    let own_numbers = account.numbers();
-    let relation =
-        if link.is_confirmed { Relation::ConfirmedLink } else { Relation::UnconfirmedLink };
-    let check = |txn: &mut Transaction<'_>| {
-        let (account, needs_notice) = (link.account.clone(), link.needs_notice(number, txn.now()?));
-        let subscriber = Candidate { account, number, relation, needs_notice };
-        Ok::<_, TxnError>(link.is_allowed(txn, &own_numbers)?.then_some(subscriber))
+    let read_account = async {
+        let radio =
+            RadioNumbers::from_rows(cluster, &link.account, radio, &route.sender.numbers).await?;
+        let read = |txn: &mut Transaction<'_>| {
+            let account: AccountRow = txn.get("")?.unwrap_or_default();
+            Ok::<_, TxnError>((radio, account, radio.is_in(txn, &ALLOWED_NODES)?))
+        };
+        cluster.large().read(&account_entity(&link.account), read).await
     };
-    cluster.read(&node_entity(radio), check).await
+    let (has_lapsed, account) = join(has_lapsed(cluster, link), read_account).await;
+    if has_lapsed? {
+        return Ok(None);
+    }
+    let (radio, account, is_listed) = account?;
+    let Some(number) = account.node.as_ref().map(|node| node.number) else { return Ok(None) };
+    if !is_listed && !radio.is_among(&linked_by_groups(cluster, plans, &link.account).await?) {
+        return Ok(None);
+    }
+    Ok(route.contacts.subscriber(link, number, &account.numbers()))
+}
+
+/// Returns `true` if the radio has confirmed the link of an account that was deleted since. A user
+/// who signs in again has none of the former node numbers, and would escape a STOP for them.
+async fn has_lapsed(cluster: &ClusterClient, link: &RadioLink) -> Result<bool, ClusterError> {
+    let Some(number) = link.known_as.filter(|_| link.is_confirmed) else { return Ok(false) };
+    Ok(cluster.read(&node_entity(number), read_user).await?.as_ref() != Some(&link.account))
 }

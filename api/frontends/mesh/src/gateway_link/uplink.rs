@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use heliograph_cache::Cache;
 use heliograph_cluster_api::{
     Feature,
@@ -30,9 +31,8 @@ use crate::{
         audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
-        node::{NodeRow, NodeUser, node_entity, read_owner},
+        node::{node_entity, read_owner},
         node_set::ALLOWED_NODES,
-        radio_keys::RadioTraits,
         suspension,
     },
     nodes::{
@@ -40,6 +40,7 @@ use crate::{
         radio_delivery::{PacketOrigin, on_duplicate_ack, on_routing_status},
         radio_keys::{self, KnownKeys},
         reply_target::{self, Addressing, Candidate},
+        text_routing::{self, HeardText, Route, Sender},
     },
     packets::{Uplink, UplinkPayload},
     plans::shared_allowlist::linked_by_groups,
@@ -265,7 +266,10 @@ impl UplinkHandler {
             return Ok(None);
         };
         // Do not use the cache of recent radios, because another gateway may have heard a new key.
-        let keys = self.cluster.read(&node_entity(from), radio_keys::known_keys).await?;
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>((radio_keys::known_keys(txn)?, Sender::load(txn)?))
+        };
+        let (keys, sender) = self.cluster.read(&node_entity(from), read).await?;
         if owner == SERVICE_ACCOUNT {
             let ack_id = self
                 .service_node
@@ -278,16 +282,18 @@ impl UplinkHandler {
         }
         let KnownKeys { pinned: key, others: other_keys } = keys;
         let inbound = InboundMessage { from, key, other_keys, content, rx, reply: None };
-        self.deliver_to_account(owner, to, &inbound).await
+        self.deliver_to_account(owner, to, &sender, &inbound).await
     }
 
     async fn deliver_to_account(
         &self,
         owner: String,
         to: u32,
+        sender: &Sender,
         inbound: &InboundMessage,
     ) -> Result<Option<u32>, ClusterError> {
-        let radio = RadioNumbers::find(&self.cluster, &owner, inbound.from).await?;
+        let radio =
+            RadioNumbers::from_rows(&self.cluster, &owner, inbound.from, &sender.numbers).await?;
         let shared = linked_by_groups(&self.cluster, &self.services.plans, &owner).await?;
         let has_format_3 = self.cluster.has_feature(Feature::Format3);
         let store = |txn: &mut Transaction<'_>| {
@@ -304,14 +310,14 @@ impl UplinkHandler {
         if received.should_push {
             self.services.push.spawn_notification(owner);
         }
-        if received.ack_id.is_some() {
+        if received.ack_id.is_none() {
+            counter!(UNSTORED_TEXTS, "reason" => "refused").increment(1);
+        } else if !sender.has_written_to(to) {
             let supports_text = self.can_send_text_to(inbound.from);
             let record = |txn: &mut Transaction<'_>| {
                 key_changes::record_correspondent(txn, to, (inbound.rx, supports_text))
             };
             self.cluster.transact(&node_entity(inbound.from), record).await?;
-        } else {
-            counter!(UNSTORED_TEXTS, "reason" => "refused").increment(1);
         }
         Ok(received.ack_id)
     }
@@ -329,61 +335,68 @@ impl UplinkHandler {
         let mut content = PacketContent::plaintext(&text.message_id, text.text);
         content.packet_id = text.packet_id.filter(|id| *id != 0).unwrap_or(content.packet_id);
         let reply = Reply::new(text.reply_to, text.is_reaction);
-        let reports_status = self.reports_status.load(Ordering::Relaxed);
-        let lookup = |txn: &mut Transaction<'_>| {
-            if let Some(reply) = reply {
-                // A reply that names a message proves that the message has arrived.
-                let origin = PacketOrigin::Gateway(self.number);
-                on_routing_status(txn, origin, reply.to, 0)?;
-            }
-            if !reports_status {
-                nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
-            }
-            Ok::<_, TxnError>(txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some()))
+        let cache_key = (from, false);
+        let heard = HeardText {
+            rx,
+            quoted: reply.map(|reply| reply.to),
+            supports_text: self.can_send_text_to(from),
+            reports_status: self.reports_status.load(Ordering::Relaxed),
+            is_recorded: self.recent_radios.get(cache_key).is_some(),
         };
-        let is_known = self.cluster.transact(&node_entity(from), lookup).await?;
-        // Some bridges report only text messages, and never a radio's name. Register an unknown
-        // radio without a name, so that web users who know its id can send to it.
-        let payload = if is_known {
-            UplinkPayload::Other
-        } else {
-            UplinkPayload::NodeInfo(NodeUser::default())
+        let route = |txn: &mut Transaction<'_>| text_routing::route(txn, &heard);
+        let route = self.cluster.transact_and_read(&node_entity(from), route).await?;
+        let is_radio = match route.sender.is_registered {
+            true => route.is_radio,
+            false => self.register_text_sender(from, &heard).await?,
         };
-        let (to, packet_id) = (self.number, content.packet_id);
+        if let Some(is_radio) = is_radio {
+            self.recent_radios.insert(cache_key, is_radio);
+        }
+        if is_radio == Some(false) {
+            count_dropped_packet("not-from-sender");
+        }
         // A bridge reports only the number of hops that the text used.
         let response_hops =
             u8::try_from(u32::from(rx.hops).clamp(DEFAULT_HOPS, MAX_HOPS)).unwrap_or_default();
-        self.on_uplink(Uplink {
-            from,
-            to,
-            packet_id,
-            wants_ack: false,
-            wants_response: false,
-            traits: RadioTraits::default(),
-            response_hops,
-            rx,
-            channel: None,
-            audience: Audience::PlaintextGateway,
-            private_name: None,
-            signed: None,
-            payload,
-        })
-        .await?;
         let inbound =
             InboundMessage { from, key: None, other_keys: Vec::new(), content, rx, reply };
-        self.route_text(&inbound, response_hops).await
+        self.dispatch_text(&route, &inbound, response_hops).await
+    }
+
+    /// Registers an unknown radio without a name, so that web users who know its id can send to it.
+    /// Some bridges report only text messages, and never a radio's name.
+    ///
+    /// Returns `None` if there is no room, and `false` if the number belongs to an account.
+    async fn register_text_sender(
+        &self,
+        from: u32,
+        text: &HeardText,
+    ) -> Result<Option<bool>, ClusterError> {
+        if !self.has_room_for(from).await? {
+            count_dropped_packet("too-many-radios");
+            return Ok(None);
+        }
+        let register = |txn: &mut Transaction<'_>| {
+            key_changes::register_text_sender(txn, (text.rx, text.supports_text))
+        };
+        let is_radio = self.cluster.transact(&node_entity(from), register).await?;
+        if is_radio {
+            let record = |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, None);
+            self.cluster.transact(&gateway_entity(self.number), record).await?;
+        }
+        Ok(Some(is_radio))
     }
 
     /// Executes a plaintext message as a command, or delivers it to its web users. The radio gets a
     /// notice if the message reaches no web user, or misses one that it may be meant for.
-    async fn route_text(&self, inbound: &InboundMessage, hops: u8) -> Result<(), ClusterError> {
+    async fn dispatch_text(
+        &self,
+        route: &Route,
+        inbound: &InboundMessage,
+        hops: u8,
+    ) -> Result<(), ClusterError> {
         let InboundMessage { from, content, reply, .. } = inbound;
-        let read = |txn: &mut Transaction<'_>| {
-            let has_contact =
-                links::has_links(txn)? || reply_target::has_authors(txn, self.number)?;
-            Ok::<_, TxnError>((has_contact, links::select(txn)?))
-        };
-        let (has_contact, selected) = self.cluster.read(&node_entity(*from), read).await?;
+        let has_contact = route.contacts.has_any(self.number);
         // If the radio has no contact with web users, STOP and START may be meant for the gateway's
         // owner.
         let is_for_relay = has_contact || ServiceNode::is_link_command(content);
@@ -393,8 +406,9 @@ impl UplinkHandler {
         }
         // Try every recipient, so that one unavailable account cannot delay the others.
         let (mut linked, mut errors, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-        for link in &selected {
-            match subscribers::resolve(&self.services, *from, link).await {
+        let resolve = |link| subscribers::resolve(&self.services, *from, route, link);
+        for result in join_all(route.contacts.open_links.iter().map(resolve)).await {
+            match result {
                 Ok(subscriber) => linked.extend(subscriber),
                 Err(error) => errors.push(error),
             }
@@ -406,10 +420,9 @@ impl UplinkHandler {
             links: linked,
             has_unknown_link: !errors.is_empty(),
         };
-        let choose = |txn: &mut Transaction<'_>| reply_target::choose_recipients(txn, &text);
-        let (chosen, withheld) = self.cluster.read(&node_entity(*from), choose).await?;
+        let (chosen, withheld) = route.contacts.choose_recipients(&text);
         for user in &chosen {
-            let result = self.deliver_text(user, inbound, hops).await;
+            let result = self.deliver_text(user, &route.sender, inbound, hops).await;
             if !matches!(result, Ok(true)) {
                 refused.push(user.number);
             }
@@ -434,10 +447,12 @@ impl UplinkHandler {
     async fn deliver_text(
         &self,
         user: &Candidate,
+        sender: &Sender,
         inbound: &InboundMessage,
         hops: u8,
     ) -> Result<bool, ClusterError> {
-        let ack_id = self.deliver_to_account(user.account.clone(), user.number, inbound).await?;
+        let ack_id =
+            self.deliver_to_account(user.account.clone(), user.number, sender, inbound).await?;
         if ack_id.is_some() && user.needs_notice {
             self.service_node.send_link_notice(inbound.from, user, hops).await?;
         }

@@ -27,22 +27,43 @@ use crate::{
 /// users at a time.
 const MAX_CORRESPONDENTS: usize = 64;
 
-/// Calls [`record_packet`] with the parts of `uplink` that its signature, or the lack of one, allows.
-///
-/// Once a radio has signed its node info, an unsigned node info can change only its names and its
-/// consent to being listed. The radio may have stopped signing, but the packet may also be forged.
+/// Records what a packet reveals about its sender. Returns the result of [`record_heard`].
 pub(crate) fn record_uplink(
     txn: &mut Transaction<'_>,
     uplink: &Uplink,
     supports_text: bool,
 ) -> Result<bool, TxnError> {
     let Uplink { ref payload, traits, audience, rx, .. } = *uplink;
-    let sighting = (rx, supports_text);
+    let is_signed_by = |key: &[u8; 32]| uplink.is_signed_by(key);
+    record_signed(txn, (payload, traits), audience, (rx, supports_text), is_signed_by)
+}
+
+/// Registers the sender of a plaintext text without a name or a key. Returns the result of
+/// [`record_heard`].
+pub(crate) fn register_text_sender(
+    txn: &mut Transaction<'_>,
+    sighting: (RxMetadata, bool),
+) -> Result<bool, TxnError> {
+    let content = (&UplinkPayload::NodeInfo(NodeUser::default()), RadioTraits::default());
+    record_signed(txn, content, Audience::PlaintextGateway, sighting, |_| false)
+}
+
+/// Calls [`record_packet`] with what a packet's signature, or the lack of one, allows.
+///
+/// Once a radio has signed its node info, an unsigned node info can change only its names and its
+/// consent to being listed. The radio may have stopped signing, but the packet may also be forged.
+fn record_signed(
+    txn: &mut Transaction<'_>,
+    (payload, traits): (&UplinkPayload, RadioTraits),
+    audience: Audience,
+    sighting: (RxMetadata, bool),
+    is_signed_by: impl FnOnce(&[u8; 32]) -> bool,
+) -> Result<bool, TxnError> {
     let UplinkPayload::NodeInfo(user) = payload else {
         return record_heard(txn, payload, audience, sighting);
     };
     let stored = RadioKeysRow::load(txn)?;
-    let signed_key = stored.signing_key.or(user.key).filter(|key| uplink.is_signed_by(key));
+    let signed_key = stored.signing_key.or(user.key).filter(is_signed_by);
     let allowed = match stored.signing_key.filter(|_| signed_key.is_none()) {
         None => (payload, traits),
         Some(key) if user.key == Some(key) => (payload, stored.traits),

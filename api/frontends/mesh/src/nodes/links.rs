@@ -39,18 +39,17 @@ impl RadioLink {
         self.known_as.map_or(Ok(false), |number| BLOCKED_NODES.contains(txn, number))
     }
 
-    /// Returns `true` if the account, which has had these node `numbers`, may receive a message.
-    pub(crate) fn is_allowed(
-        &self,
-        txn: &mut Transaction<'_>,
-        numbers: &[u32],
-    ) -> Result<bool, TxnError> {
-        let is_own = |user: &u32| *user == ALL_WEB_USERS || numbers.contains(user);
-        Ok(!self.is_stopped(txn)? && !BLOCKED_NODES.list(txn)?.iter().any(is_own))
+    /// Returns `true` if the account, which has had these node `numbers`, may receive a message
+    /// from a radio that has `blocked` these users.
+    pub(super) fn is_allowed(&self, blocked: &[u32], numbers: &[u32]) -> bool {
+        let is_own = |user: &u32| {
+            *user == ALL_WEB_USERS || self.known_as == Some(*user) || numbers.contains(user)
+        };
+        !blocked.iter().any(is_own)
     }
 
     /// Returns `true` if the radio must be told that the web user `number` receives its messages.
-    pub(crate) fn needs_notice(&self, number: u32, now: ShardTime<Shifted>) -> bool {
+    pub(super) fn needs_notice(&self, number: u32, now: ShardTime<Shifted>) -> bool {
         !self.is_confirmed
             && (self.known_as != Some(number) || now >= self.notified_ms + NOTICE_INTERVAL)
     }

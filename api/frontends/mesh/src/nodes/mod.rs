@@ -18,6 +18,7 @@ pub(crate) mod radio_keys;
 pub(crate) mod renumbering;
 pub(crate) mod reply_target;
 pub(crate) mod routes;
+pub(crate) mod text_routing;
 mod used_keys;
 
 #[cfg(test)]

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
+use heliograph_cluster_api::entities::{ShardTime, Shifted, Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::NodeNum;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ use crate::{
     model::{
         account::SERVICE_ACCOUNT,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES},
-        node::{DeliveryPhase, ReplyTarget, list_deliveries},
+        node::{DeliveryPhase, PendingDelivery, RadioLink, ReplyTarget, list_deliveries},
     },
     txn_helpers::update_row,
 };
@@ -140,76 +140,115 @@ pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);
 }
 
-/// Returns `true` if `gateway` has transmitted a web user's plaintext message to the radio.
-pub(crate) fn has_authors(txn: &mut Transaction<'_>, gateway: u32) -> Result<bool, TxnError> {
-    Ok(list_authors(txn)?.iter().any(|(_, author)| author.gateway == gateway))
+/// The accounts that a radio's texts may be meant for, as the radio's entity knows them.
+pub(crate) struct Contacts {
+    now: ShardTime<Shifted>,
+    authors: Vec<(u32, ReplyTarget)>,
+    blocked: Vec<u32>,
+    deliveries: Vec<PendingDelivery>,
+    /// All links, including those that are lost or stopped.
+    known_links: Vec<RadioLink>,
+    /// The links that may be in effect. Only a link's account knows whether it is.
+    pub(crate) open_links: Vec<RadioLink>,
+    awaits_handover: bool,
 }
 
-/// Returns the accounts that receive a text, and those that miss it because it is ambiguous.
-pub(crate) fn choose_recipients(
-    txn: &mut Transaction<'_>,
-    text: &Addressing,
-) -> Result<(Vec<Candidate>, Vec<Candidate>), TxnError> {
-    let (now, authors, blocked) = (txn.now()?, list_authors(txn)?, BLOCKED_NODES.list(txn)?);
-    let is_within = |author: &ReplyTarget, window| now.since(author.at_ms) < window;
-    let mut open: Vec<_> = authors.iter().map(|(_, author)| author).collect();
-    for (_, author) in &authors {
-        if blocked.contains(&author.number) || blocked.contains(&ALL_WEB_USERS) {
-            open.retain(|other| other.account != author.account);
-        }
-    }
-    let mut candidates = text.links.clone();
-    for author in &open {
-        let is_new = candidates.iter().all(|other| other.account != author.account);
-        if is_new && author.gateway == text.gateway && is_within(author, REPLY_WINDOW) {
-            let (account, number, relation) =
-                (author.account.clone(), author.number, Relation::Author);
-            candidates.push(Candidate { account, number, relation, needs_notice: false });
-        }
-    }
-    // The radio can reply to a waiting message before the gateway's report of it arrives here.
-    let deliveries = list_deliveries(txn, "")?;
-    let mut waiting: Vec<_> = deliveries.iter().map(|it| &it.request).collect();
-    waiting.retain(|request| !request.is_encrypted() && request.account != SERVICE_ACCOUNT);
-    waiting.retain(|request| !request.is_blocked_by(&blocked));
-    let is_uncertain = text.has_unknown_link || links::awaits_handover(txn)?;
-    let mut known = links::load(txn)?;
-    known.retain(|link| link.known_as.is_some_and(|number| !blocked.contains(&number)));
-    let is_alone = |account: &str, window| {
-        !is_uncertain
-            && known.iter().all(|link| link.account == account)
-            && text.links.iter().all(|link| link.account == account)
-            && waiting.iter().all(|request| request.account == account)
-            && open.iter().all(|author| author.account == account || !is_within(author, window))
-    };
-    // A failed message stays stored until its author's reply window has closed.
-    let failed = deliveries.iter().filter(|it| it.phase == DeliveryPhase::Abandoned);
-    let failed: Vec<_> =
-        failed.flat_map(|it| &it.request.contents).map(|it| it.packet_id).collect();
-    let was_reached_by = |account: &str| {
-        authors.iter().any(|(id, author)| {
-            author.account == account && is_within(author, REPLY_WINDOW) && !failed.contains(id)
+impl Contacts {
+    pub(crate) fn load(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
+        Ok(Self {
+            now: txn.now()?,
+            authors: list_authors(txn)?,
+            blocked: BLOCKED_NODES.list(txn)?,
+            deliveries: list_deliveries(txn, "")?,
+            known_links: links::load(txn)?,
+            open_links: links::select(txn)?,
+            awaits_handover: links::awaits_handover(txn)?,
         })
-    };
-    // Packet ids have only 32 bits, so several accounts may have used the quoted id.
-    let quoted: Vec<_> = authors.iter().filter(|(id, _)| Some(*id) == text.quoted).collect();
-    let is_copied = quoted.iter().any(|(_, author)| author.account != quoted[0].1.account);
-    let is_recipient = |it: &Candidate| match (text.named, it.relation) {
-        (Some(number), _) => it.number == number || number == ALL_WEB_USERS,
-        (None, relation) if is_copied => relation == Relation::ConfirmedLink,
-        _ if !quoted.is_empty() => quoted[0].1.account == it.account,
-        (None, Relation::ConfirmedLink) => true,
-        (None, Relation::UnconfirmedLink) => is_alone(&it.account, REPLY_WINDOW),
-        (None, Relation::Author) => {
-            text.quoted.is_none()
-                && was_reached_by(&it.account)
-                && is_alone(&it.account, AMBIGUITY_WINDOW)
+    }
+
+    /// Returns `true` if the radio has a link, or has got a web user's plaintext from `gateway`.
+    pub(crate) fn has_any(&self, gateway: u32) -> bool {
+        !self.known_links.is_empty()
+            || self.authors.iter().any(|(_, author)| author.gateway == gateway)
+    }
+
+    /// Returns the candidate for a link that is in effect, unless the radio has blocked it. The
+    /// link's account has the node number `number`, and has had all of `numbers`.
+    pub(crate) fn subscriber(
+        &self,
+        link: &RadioLink,
+        number: u32,
+        numbers: &[u32],
+    ) -> Option<Candidate> {
+        let relation =
+            if link.is_confirmed { Relation::ConfirmedLink } else { Relation::UnconfirmedLink };
+        let (account, needs_notice) = (link.account.clone(), link.needs_notice(number, self.now));
+        let subscriber = Candidate { account, number, relation, needs_notice };
+        link.is_allowed(&self.blocked, numbers).then_some(subscriber)
+    }
+
+    /// Returns the accounts that receive a text, and those that miss it because it is ambiguous.
+    pub(crate) fn choose_recipients(&self, text: &Addressing) -> (Vec<Candidate>, Vec<Candidate>) {
+        let Self { now, authors, blocked, deliveries, .. } = self;
+        let is_within = |author: &ReplyTarget, window| now.since(author.at_ms) < window;
+        let mut open: Vec<_> = authors.iter().map(|(_, author)| author).collect();
+        for (_, author) in authors {
+            if blocked.contains(&author.number) || blocked.contains(&ALL_WEB_USERS) {
+                open.retain(|other| other.account != author.account);
+            }
         }
-    };
-    let (chosen, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(is_recipient);
-    let is_addressed =
-        (text.named.is_some() || !quoted.is_empty() && !is_copied) && !chosen.is_empty();
-    Ok((chosen, if is_addressed { Vec::new() } else { others }))
+        let mut candidates = text.links.clone();
+        for author in &open {
+            let is_new = candidates.iter().all(|other| other.account != author.account);
+            if is_new && author.gateway == text.gateway && is_within(author, REPLY_WINDOW) {
+                let (account, number, relation) =
+                    (author.account.clone(), author.number, Relation::Author);
+                candidates.push(Candidate { account, number, relation, needs_notice: false });
+            }
+        }
+        // The radio can reply to a waiting message before the gateway's report of it arrives here.
+        let mut waiting: Vec<_> = deliveries.iter().map(|it| &it.request).collect();
+        waiting.retain(|request| !request.is_encrypted() && request.account != SERVICE_ACCOUNT);
+        waiting.retain(|request| !request.is_blocked_by(blocked));
+        let is_uncertain = text.has_unknown_link || self.awaits_handover;
+        let mut known = Vec::from_iter(&self.known_links);
+        known.retain(|link| link.known_as.is_some_and(|number| !blocked.contains(&number)));
+        let is_alone = |account: &str, window| {
+            !is_uncertain
+                && known.iter().all(|link| link.account == account)
+                && text.links.iter().all(|link| link.account == account)
+                && waiting.iter().all(|request| request.account == account)
+                && open.iter().all(|author| author.account == account || !is_within(author, window))
+        };
+        // A failed message stays stored until its author's reply window has closed.
+        let failed = deliveries.iter().filter(|it| it.phase == DeliveryPhase::Abandoned);
+        let failed: Vec<_> =
+            failed.flat_map(|it| &it.request.contents).map(|it| it.packet_id).collect();
+        let was_reached_by = |account: &str| {
+            authors.iter().any(|(id, author)| {
+                author.account == account && is_within(author, REPLY_WINDOW) && !failed.contains(id)
+            })
+        };
+        // Packet ids have only 32 bits, so several accounts may have used the quoted id.
+        let quoted: Vec<_> = authors.iter().filter(|(id, _)| Some(*id) == text.quoted).collect();
+        let is_copied = quoted.iter().any(|(_, author)| author.account != quoted[0].1.account);
+        let is_recipient = |it: &Candidate| match (text.named, it.relation) {
+            (Some(number), _) => it.number == number || number == ALL_WEB_USERS,
+            (None, relation) if is_copied => relation == Relation::ConfirmedLink,
+            _ if !quoted.is_empty() => quoted[0].1.account == it.account,
+            (None, Relation::ConfirmedLink) => true,
+            (None, Relation::UnconfirmedLink) => is_alone(&it.account, REPLY_WINDOW),
+            (None, Relation::Author) => {
+                text.quoted.is_none()
+                    && was_reached_by(&it.account)
+                    && is_alone(&it.account, AMBIGUITY_WINDOW)
+            }
+        };
+        let (chosen, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(is_recipient);
+        let is_addressed =
+            (text.named.is_some() || !quoted.is_empty() && !is_copied) && !chosen.is_empty();
+        (chosen, if is_addressed { Vec::new() } else { others })
+    }
 }
 
 #[cfg(test)]
@@ -220,11 +259,18 @@ pub(crate) mod tests {
     use crate::{
         model::{
             message::PacketContent,
-            node::{DeliveryRequest, PendingDelivery, RadioLink, node_entity, store_delivery},
+            node::{DeliveryRequest, node_entity, store_delivery},
             send_options::SendOptions,
         },
         test_world::TestWorld,
     };
+
+    fn choose_recipients(
+        txn: &mut Transaction<'_>,
+        text: &Addressing,
+    ) -> Result<(Vec<Candidate>, Vec<Candidate>), TxnError> {
+        Ok(Contacts::load(txn)?.choose_recipients(text))
+    }
 
     /// Returns the author who receives an unaddressed text through `gateway`.
     pub(crate) fn find_reply_target(

@@ -36,5 +36,6 @@ mod shared_login;
 mod storage;
 mod support;
 mod suspension;
+mod text_calls;
 mod weather;
 mod websocket;
