@@ -7,10 +7,16 @@
 //! - [`verdict`]: the pure function that decides whether a command may use the directory.
 //! - [`survey`]: reads the stamps and the other facts for that function.
 //! - [`host`]: the facts that remain if the directory's volume is not mounted.
+//! - [`lock`]: the lock that keeps other processes out.
+//! - [`inspect`]: read-only questions of the commands that do not open the directory.
+//! - [`error`]: the error of all these modules.
 //!
 //! This file has [`DataDir`], which is the only code that changes a stamp.
 
+mod error;
 mod host;
+mod inspect;
+mod lock;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -19,15 +25,13 @@ mod verdict;
 mod verdict_tests;
 
 use std::{
-    collections::BTreeMap,
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File},
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use anyhow::Context as _;
 use heliograph_migrations::{
     data_dir::IDENTITY_FILE,
     stamps::{Found, StampFiles},
@@ -35,15 +39,16 @@ use heliograph_migrations::{
 use heliograph_storage::{KeyRecorder, Keyring, Owner, Stamp, Volume, VolumeOwner, VolumeState};
 use parking_lot::Mutex;
 
-use self::verdict::Content;
+use self::error::io_error;
 pub(crate) use self::{
+    error::DataDirError,
     host::SYSTEM_DIR,
+    inspect::{check_identity, has_data, list_recursive},
+    lock::{check_user, create_and_lock, lock_read_only, open_lock_file},
     verdict::{Intent, NodeKind, Refusal, Verdict},
 };
 use crate::fs_util;
 
-/// Name of the lock file. The operating system releases the lock when the process exits.
-pub(crate) const LOCK_FILE: &str = "lock";
 /// The directory of `fsck` at the top of a volume. Only root can read it, so a node ignores it.
 const LOST_AND_FOUND: &str = "lost+found";
 /// Default subdirectory for the storage keys.
@@ -55,34 +60,6 @@ const NEW_CLUSTER_FILE: &str = "new-cluster";
 const NEW_VOLUME: &str = "new-volume";
 /// Name of the file with the cluster's settings, as a member last knew them.
 pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
-
-/// Error returned when a data directory cannot be opened or restored into.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum DataDirError {
-    /// Another process has locked the data directory.
-    #[error(
-        "the data directory {0} is in use by another process; stop that process, or choose \
-         another data directory"
-    )]
-    Locked(PathBuf),
-    /// A file or subdirectory of the node's data directory cannot be read or written.
-    #[error("cannot access the data directory {path}")]
-    Io {
-        /// The path that could not be accessed.
-        path: PathBuf,
-        /// The I/O error that occurred while accessing the data directory.
-        source: io::Error,
-    },
-    /// The user that runs the process may not access the data directory.
-    #[error(
-        "{0} belongs to another user or is not accessible; run the command as its owner (with \
-         `sudo -u`), or choose another directory"
-    )]
-    PermissionDenied(PathBuf),
-    /// The verdict forbids the command.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-}
 
 /// The places of a node's files.
 #[derive(Clone, Debug)]
@@ -383,97 +360,4 @@ impl VolumeOwner for BlobOwner {
 
 fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
-}
-
-/// Returns `true` if any store in the data directory `dir` has data, or is unreadable.
-pub(crate) fn has_data(dir: &Path) -> bool {
-    let is_empty = |volume: Volume| {
-        survey::content(&volume.path(dir)).is_ok_and(|content| content <= Content::Nothing)
-    };
-    !Volume::STORES.into_iter().all(is_empty)
-}
-
-/// Checks that the data directory `dir` has a valid `identity.json`.
-pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
-    let path = dir.join(IDENTITY_FILE);
-    let files = StampFiles::new(dir, Owner::default()).map_err(Refusal::UnsupportedFormat)?;
-    match files.identity().map_err(io_error(&path))? {
-        Found::Intact(_) => Ok(()),
-        Found::Corrupt(_) => Err(Refusal::CorruptIdentity(path).into()),
-        Found::Missing => Err(io_error(&path)(io::ErrorKind::NotFound.into())),
-    }
-}
-
-/// Returns the size in bytes of every file under `dir`, keyed by relative path.
-///
-/// # Errors
-/// Fails if a directory cannot be read. The error includes its path.
-pub(crate) fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
-    let mut sizes = BTreeMap::new();
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(current) = dirs.pop() {
-        let context = fs_util::cannot_read(&current);
-        for entry in fs::read_dir(&current).with_context(context)? {
-            let entry = entry.with_context(context)?;
-            let metadata = entry.metadata().with_context(context)?;
-            if metadata.is_dir() {
-                dirs.extend((entry.file_name() != LOST_AND_FOUND).then(|| entry.path()));
-            } else {
-                let path = entry.path();
-                sizes.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
-            }
-        }
-    }
-    Ok(sizes)
-}
-
-/// Fails if root would write to another user's directory, who could not read the new files.
-pub(crate) fn check_user(dir: &Path) -> Result<(), DataDirError> {
-    if rustix::process::geteuid().is_root() && dir.metadata().is_ok_and(|it| it.uid() != 0) {
-        return Err(DataDirError::PermissionDenied(dir.to_owned()));
-    }
-    Ok(())
-}
-
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError + use<> {
-    let path = path.to_owned();
-    move |source| match source.kind() {
-        io::ErrorKind::PermissionDenied => DataDirError::PermissionDenied(path),
-        _ => DataDirError::Io { path, source },
-    }
-}
-
-/// Creates the directory `dir` if it is missing, and locks it until the returned file is dropped.
-/// The caller must have a verdict.
-///
-/// # Errors
-/// Fails if the directory is locked or inaccessible.
-pub(crate) fn create_and_lock(dir: &Path) -> Result<File, DataDirError> {
-    check_user(dir)?;
-    fs_util::create_private_dir(dir).map_err(io_error(dir))?;
-    let path = dir.join(LOCK_FILE);
-    lock(dir, open_lock_file(&path).map_err(io_error(&path))?)
-}
-
-/// Locks the data directory `dir` without creating or modifying its lock file.
-///
-/// # Errors
-/// Fails if the directory is locked, inaccessible or has no lock file.
-pub(crate) fn lock_read_only(dir: &Path) -> Result<File, DataDirError> {
-    let path = dir.join(LOCK_FILE);
-    let file = fs_util::if_exists(File::open(&path)).map_err(io_error(&path))?;
-    lock(dir, file.ok_or_else(|| Refusal::Uninitialized(dir.to_owned()))?)
-}
-
-fn lock(dir: &Path, file: File) -> Result<File, DataDirError> {
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(DataDirError::Locked(dir.to_owned())),
-        Err(TryLockError::Error(source)) => Err(io_error(&dir.join(LOCK_FILE))(source)),
-    }
-}
-
-/// Opens a file that only serves as a lock, and creates it if it is missing.
-pub(crate) fn open_lock_file(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).truncate(false).write(true).open(path)
 }

@@ -9,7 +9,9 @@ use heliograph_migrations::stamps::{StampFiles, is_part_of_stamp};
 use heliograph_storage::{KeyListing, Stamp, Volume};
 
 use super::{
-    DataDirError, LOST_AND_FOUND, Location, NEW_CLUSTER_FILE, NEW_VOLUME, host, io_error,
+    LOST_AND_FOUND, Location, NEW_CLUSTER_FILE, NEW_VOLUME,
+    error::{DataDirError, io_error},
+    host,
     verdict::{Content, Intent, StoreSurvey, Survey},
 };
 use crate::fs_util;

@@ -18,15 +18,17 @@ use super::{
     certificate_reload::CertificateMonitor,
     certificate_renewal,
     certificates::Certificates,
-    components,
+    cluster_config::serving_cluster_config,
+    data_location,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
-    join_status, safe_stop,
+    join_status, listeners, safe_stop,
     self_issued::IssuerWatch,
+    shutdown_budget::ShutdownBudget,
     stamps,
     startup_events::{self, Observer},
     startup_files::{self, RestartCheck, StartupFiles},
-    systemd,
+    stores, systemd,
 };
 use crate::{
     config::{Config, ShutdownSection},
@@ -212,26 +214,27 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     tracing::info!(version, node = config.node.id, %data_dir, "starting");
     // Load the files first, so that a mistake appears early and leaves the data directory unchanged.
     let StartupFiles { certificates: tls, acme, frontends, .. } =
-        startup_files::load(config, components::serving_intent(config))?;
+        startup_files::load(config, data_location::serving_intent(config))?;
     let frontends = frontends.into_list(config, recorder.clone(), telemetry::write_audit_line);
     let owned_config = config.clone();
-    let data_dir =
-        disk_recovery::open_when_healthy(config, move || components::open_data_dir(&owned_config))
-            .await?;
+    let data_dir = disk_recovery::open_when_healthy(config, move || {
+        data_location::open_data_dir(&owned_config)
+    })
+    .await?;
     // The certificates may have expired while the server was switched off.
     certificate_renewal::renew_with_local_ca(config);
     let issuers = IssuerWatch::new(config);
     let identity = tls.reload_peer(config).or_exit(ExitReason::Configuration)?;
     tls.reload_https(config).or_exit(ExitReason::Configuration)?;
-    let network = components::bind_network(config, identity)?;
+    let network = listeners::bind_network(config, identity)?;
     let (storage, hooks, dir) = (config.storage.clone(), config.test_hooks, Arc::clone(&data_dir));
     let stores = disk_recovery::open_when_healthy(config, move || {
-        components::open_stores(&storage, &hooks, &dir)
+        stores::open_stores(&storage, &hooks, &dir)
     })
     .await?;
     let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
     certificates.read(config).or_exit(ExitReason::Configuration)?;
-    let mut cluster = components::serving_cluster_config(config)?;
+    let mut cluster = serving_cluster_config(config)?;
     cluster.may_bootstrap = data_dir.may_create_cluster;
     cluster.entity_handlers =
         frontends::entity_handlers(&frontends).or_exit(ExitReason::Configuration)?;
@@ -252,7 +255,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
     tasks.spawn_restarting("ballast", Ballast::new(config), Ballast::maintain);
     tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
-    let server_config = components::server_config(config, &tls, acme.as_ref());
+    let server_config = listeners::server_config(config, &tls, acme.as_ref());
     let server = Server::start(server_config, services(&node), frontends, shutdown.clone());
     let server = server.map_err(|error| map_server_error(error, config))?;
     Ok(RunningNode {
@@ -312,7 +315,7 @@ async fn serve(
         || Box::pin(certificate_renewal::wait_for_change(config, &entities, untrusted));
     let mut renewal = next_renewal();
     let (mut next_warning, mut warnings) = (Instant::now() + NOT_READY_LOG_INTERVAL, 0);
-    let budget = components::ShutdownBudget::new(config.shutdown.timeout);
+    let budget = ShutdownBudget::new(config.shutdown.timeout);
     let (mut is_draining, mut drain) = (false, None);
     loop {
         tokio::select! {
@@ -426,7 +429,7 @@ impl RunningNode {
     /// in-flight requests and flushes the stores. If the deadline passes, the process exits anyway.
     /// Accepted messages are already on disk.
     async fn stop(self, config: &Config) {
-        let budget = components::ShutdownBudget::new(config.shutdown.timeout);
+        let budget = ShutdownBudget::new(config.shutdown.timeout);
         let stop = async {
             // From now on, each HTTP response tells the client that this node is shutting down. The
             // listener stays open, because some load balancers have not noticed the shutdown yet.
@@ -501,7 +504,7 @@ fn map_server_error(error: ServerStartError, config: &Config) -> ExitError {
     let ServerStartError::Listen { address, source } = &error else {
         return ExitError::new(ExitReason::Configuration, error);
     };
-    components::listen_error(config, *address, source)
+    listeners::listen_error(config, *address, source)
 }
 
 /// Returns `true` if a store failed after it was opened. A restart repairs such a store. This

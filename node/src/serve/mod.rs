@@ -2,7 +2,11 @@
 //!
 //! - [`args`]: command-line arguments.
 //! - [`lifecycle`]: startup, the main loop and shutdown.
-//! - [`components`]: opens the stores and the network, and builds their configurations.
+//! - [`data_location`]: the place and the owner of the data directory.
+//! - [`stores`]: opens the stores in the data directory.
+//! - [`listeners`]: binds the peer network, and configures the other listeners.
+//! - [`mod@cluster_config`]: builds the configuration of the cluster node.
+//! - [`shutdown_budget`]: the time limits for the steps of a shutdown.
 //! - [`startup_files`]: loads the files that a start needs, also for the checks of a start.
 //! - [`certificates`]: loads the certificates of the listeners.
 //! - [`certificate_reload`]: certificate reloading and expiry monitoring.
@@ -29,7 +33,8 @@ mod ballast;
 mod certificate_reload;
 mod certificate_renewal;
 mod certificates;
-mod components;
+mod cluster_config;
+mod data_location;
 mod disk_limits;
 mod disk_recovery;
 mod domain;
@@ -37,6 +42,7 @@ mod drift;
 mod host;
 mod join_status;
 mod lifecycle;
+mod listeners;
 mod parent_watch;
 mod peer_trust;
 mod resource_limits;
@@ -45,17 +51,18 @@ mod safe_stop;
 mod self_issued;
 #[cfg(test)]
 mod self_issued_tests;
+mod shutdown_budget;
 mod stamps;
 mod startup_events;
 mod startup_files;
 mod storage_keys;
+mod stores;
 mod systemd;
 
 pub(crate) use args::ServeArgs;
 pub(crate) use certificates::{certificate_files, load_identity};
-pub(crate) use components::{
-    cluster_config, data_dir_location, data_dir_owner, open_stores, open_stores_with_keys,
-};
+pub(crate) use cluster_config::cluster_config;
+pub(crate) use data_location::{data_dir_location, data_dir_owner};
 pub(crate) use disk_limits::{DiskLimits, MIN_DISK_BYTES, has_room, measure_disk};
 pub(crate) use domain::Domain;
 pub(crate) use join_status::join_blocked_reason;
@@ -65,6 +72,7 @@ pub(crate) use startup_files::{validate_files, validate_files_for};
 pub(crate) use storage_keys::{
     WRAPPING_KEY_VARIABLE, open_keyring_offline, open_keyring_read_only, open_memory_keyring,
 };
+pub(crate) use stores::{open_stores, open_stores_with_keys};
 
 use std::path::Path;
 

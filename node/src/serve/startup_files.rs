@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 
 use super::{
-    certificate_renewal, certificates::Certificates, components, self_issued::hash_files,
-    storage_keys,
+    certificate_renewal, certificates::Certificates, cluster_config::serving_cluster_config,
+    data_location, self_issued::hash_files, storage_keys,
 };
 use crate::{
     config::{self, Config},
@@ -30,9 +30,9 @@ pub(super) struct StartupFiles {
 
 /// Loads and validates all files that `config` refers to. Writes no file and opens no port.
 pub(super) fn load(config: &Config, intent: Intent) -> Result<StartupFiles, ExitError> {
-    components::check_data_dir(config, intent)?;
-    let cluster = components::serving_cluster_config(config)?;
-    let key_dir = components::data_dir_location(config).key_dir;
+    data_location::check_data_dir(config, intent)?;
+    let cluster = serving_cluster_config(config)?;
+    let key_dir = data_location::data_dir_location(config).key_dir;
     storage_keys::check_wrapping_keys(&key_dir, config.storage.wrapping_key_file.as_deref())?;
     let load = || -> anyhow::Result<_> {
         cluster.validate()?;
@@ -51,7 +51,7 @@ pub(super) fn load(config: &Config, intent: Intent) -> Result<StartupFiles, Exit
 /// Loads the files as a start would. Returns the reasons why some clients may reject the HTTPS
 /// certificate.
 pub(crate) fn validate_files(config: &Config) -> Result<Vec<String>, ExitError> {
-    validate_files_for(config, components::serving_intent(config))
+    validate_files_for(config, data_location::serving_intent(config))
 }
 
 /// Validates the files like [`validate_files`], for a command with another `intent`.
