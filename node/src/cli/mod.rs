@@ -29,7 +29,7 @@ pub(crate) mod verify;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 pub(crate) use heliograph_cli::{client, context};
-use heliograph_cli::{console, runtime};
+use heliograph_cli::{console, runtime, table};
 
 use crate::{
     cli::{

@@ -13,4 +13,5 @@ pub mod help;
 pub mod private_ca;
 pub mod runtime;
 pub mod signals;
+pub mod table;
 pub mod values;

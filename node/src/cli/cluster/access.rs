@@ -2,14 +2,14 @@
 
 use heliograph_client::{AdminClient, CountOutcome, TokenInfo, TokenRequest};
 
-use super::{
-    args::{AdminArgs, CreateTokenArgs, TokensCommand},
-    render::format_table,
-};
+use super::args::{AdminArgs, CreateTokenArgs, TokensCommand};
 use crate::{
-    cli::console::{
-        OutputFormat, format_timestamp, outln, plural, print_done, print_json, print_result,
-        sanitize,
+    cli::{
+        console::{
+            OutputFormat, format_timestamp, outln, plural, print_done, print_json, print_result,
+            sanitize,
+        },
+        table::format_table,
     },
     clock,
     exit::ExitError,

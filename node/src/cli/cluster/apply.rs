@@ -12,11 +12,13 @@ use super::{
     args::{AdminArgs, ApplyArgs, ApplyGoal},
     client::ClusterClient,
     desired_document,
-    render::format_table,
     wait::UNREACHABLE_TIMEOUT,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done, print_json, print_stderr},
+    cli::{
+        console::{OutputFormat, outln, print_done, print_json, print_stderr},
+        table::format_table,
+    },
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     signals::Signals,
 };

@@ -3,9 +3,12 @@
 use heliograph_client::{AuditEntry, AuditQuery};
 use serde_json::Value;
 
-use super::{args::AuditArgs, client::ClusterClient, render::format_table};
+use super::{args::AuditArgs, client::ClusterClient};
 use crate::{
-    cli::console::{format_timestamp, print_result, sanitize},
+    cli::{
+        console::{format_timestamp, print_result, sanitize},
+        table::format_table,
+    },
     exit::ExitError,
 };
 

@@ -7,15 +7,12 @@ use heliograph_client::AdminClient;
 use heliograph_cluster_api::admin::{CertificateExpiry, NodeNumber};
 use serde::Serialize;
 
-use super::{
-    args::CertificatesArgs,
-    client::ClusterClient,
-    render::{format_expiry, format_table},
-};
+use super::{args::CertificatesArgs, client::ClusterClient, render::format_expiry};
 use crate::{
     cli::{
         console::{print_done, print_result},
         init_tls::CLUSTER_CA,
+        table::format_table,
     },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},

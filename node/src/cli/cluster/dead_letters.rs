@@ -6,9 +6,12 @@ use std::time::Duration;
 use heliograph_client::{AdminClient, CountOutcome};
 use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 
-use super::{args::DeadLettersCommand, render::format_table};
+use super::args::DeadLettersCommand;
 use crate::{
-    cli::console::{plural, print_result},
+    cli::{
+        console::{plural, print_result},
+        table::format_table,
+    },
     clock,
     exit::ExitError,
 };

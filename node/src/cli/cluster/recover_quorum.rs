@@ -4,13 +4,12 @@
 
 use std::path::PathBuf;
 
-use super::{
-    args::RecoverQuorumArgs,
-    lost_nodes,
-    render::{format_list, format_table},
-};
+use super::{args::RecoverQuorumArgs, lost_nodes, render::format_list};
 use crate::{
-    cli::console::{OutputFormat, outln, plural, print_result},
+    cli::{
+        console::{OutputFormat, outln, plural, print_result},
+        table::format_table,
+    },
     config::TestHooks,
     data_dir::{DataDir, Intent, Location},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},

@@ -17,7 +17,7 @@ use indicatif::HumanBytes;
 
 use super::wait_condition::removal_blocker;
 use crate::{
-    cli::console::{plural, sanitize},
+    cli::{console::plural, table::format_table},
     clock,
     pki::certificate::EXPIRY_WARNING_DAYS,
 };
@@ -348,28 +348,6 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-/// Formats rows of text as a table with left-aligned columns, separated by two spaces.
-pub(super) fn format_table<'a>(
-    header: impl IntoIterator<Item = &'a str>,
-    rows: impl IntoIterator<Item = Vec<String>>,
-) -> String {
-    let header = header.into_iter().map(str::to_owned).collect();
-    let clean = |row: Vec<String>| Vec::from_iter(row.iter().map(|cell| sanitize(cell)));
-    let rows: Vec<Vec<String>> = once(header).chain(rows.into_iter().map(clean)).collect();
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
-        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
-    };
-    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
-        text += cells.collect::<Vec<_>>().join("  ").trim_end();
-        text.push('\n');
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::admin::CertificateExpiry;
@@ -566,10 +544,5 @@ GROUP ";
         let group = |id| serde_json::from_value(group(id, "shard", Some(1), &[1, 2])).unwrap();
         sample.groups = (0..17).map(group).collect();
         assert_eq!(format_groups(&sample.groups), "17 of 17 groups have a leader and all voters\n");
-    }
-
-    #[test]
-    fn table_replaces_control_characters() {
-        assert_eq!(format_table(["A"], [vec!["a\u{1b}[2J".to_owned()]]), "A\na [2J\n");
     }
 }

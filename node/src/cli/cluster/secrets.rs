@@ -6,10 +6,12 @@ use heliograph_cluster_api::SecretName;
 use super::{
     args::{AdminArgs, ReplaceSecretsArgs, SecretsCommand},
     client::ClusterClient,
-    render::format_table,
 };
 use crate::{
-    cli::console::{format_timestamp, plural, print_result, sanitize},
+    cli::{
+        console::{format_timestamp, plural, print_result, sanitize},
+        table::format_table,
+    },
     exit::{ExitError, exit_error},
 };
 

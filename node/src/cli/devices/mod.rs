@@ -24,9 +24,10 @@ use crate::{
         cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
             OutputFormat, format_age, format_time_left, outln, plural, print_done, print_json,
-            print_result, sanitize,
+            print_result,
         },
         runtime::block_on,
+        table::Table,
     },
     exit::ExitError,
 };
@@ -88,12 +89,12 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
     } else if invitations.is_empty() {
         outln!("no invitations");
     } else {
-        outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
-        for Invitation { id, registered, devices, expires, note, .. } in &invitations {
-            let registered = format!("{registered} of {devices}");
-            let time_left = format_time_left(*expires);
-            outln!("{id:<32}  {registered:>11}  {time_left:<12}  {}", sanitize(note));
-        }
+        let row = |Invitation { id, registered, devices, expires, note, .. }| {
+            [id, format!("{registered} of {devices}"), format_time_left(expires), note]
+        };
+        let mut table =
+            Table::new(["ID", "REGISTERED", "EXPIRES IN", "NOTE"]).align_right(["REGISTERED"]);
+        outln!("{}", table.format(invitations.into_iter().map(row)));
     }
     Ok(())
 }
@@ -118,23 +119,20 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
     } else if requests.is_empty() {
         outln!("no pending takeover requests");
     } else {
-        outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
-        for request in &requests {
-            outln!("{:<9}  {:<10}  {}", request.code, format_age(request.since), request.device);
-        }
+        let rows = requests.into_iter().map(|it| [it.code, format_age(it.since), it.device]);
+        outln!("{}", Table::new(["CODE", "AGE", "DEVICE"]).format(rows));
     }
     Ok(())
 }
 
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
-    let header = format!(
-        "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
-        "PSEUDONYM", "REGISTERED", "KEYS", "MAILBOX", "OUTGOING", "FILES", "STATE"
-    );
+    let header =
+        ["PSEUDONYM", "REGISTERED", "KEYS", "MAILBOX", "OUTGOING", "FILES", "STATE", "DEVICE"];
+    let table = Table::new(header).align_right(["KEYS", "MAILBOX", "OUTGOING", "FILES"]);
     let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         client.devices(args.show_ids, cursor).await.map(|page| (page.devices, page.next))
     };
-    let listing = Listing { header, format_row, if_empty: "no registered devices" };
+    let listing = Listing { table, format_row, if_empty: "no registered devices" };
     listing.print(&args.admin, fetch).await
 }
 
@@ -145,20 +143,23 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!("{:?} ({}): {}", args.device, device.pseudonym, state_label(&device));
-    outln!("registered  {} ago", format_age(device.registered));
-    outln!("API keys    {}", device.api_keys);
     let [mailbox, outgoing, files] = format_usage(&device);
-    outln!("mailbox     {mailbox}");
-    outln!("outgoing    {outgoing}");
-    outln!("files       {files}");
-    outln!("disk space  {}", HumanBytes(device.disk_bytes));
-    outln!("network     {}", device.network.as_deref().unwrap_or("–"));
-    format_quota_overrides(&device.quota).iter().for_each(|line| outln!("{line}"));
+    let rows = [
+        ("registered", format!("{} ago", format_age(device.registered))),
+        ("API keys", device.api_keys.to_string()),
+        ("mailbox", mailbox),
+        ("outgoing", outgoing),
+        ("files", files),
+        ("disk space", HumanBytes(device.disk_bytes).to_string()),
+        ("network", device.network.as_deref().unwrap_or("–").to_owned()),
+    ];
+    let rows = rows.into_iter().map(|(label, value)| [label.to_owned(), value]);
+    outln!("{}", Table::default().format(rows.chain(quota_overrides(&device.quota))));
     Ok(())
 }
 
-/// Formats a device's quota overrides as lines with a label and a description.
-fn format_quota_overrides(quota: &Quota) -> Vec<String> {
+/// Returns a label and a description for each of a device's quota overrides.
+fn quota_overrides(quota: &Quota) -> Vec<[String; 2]> {
     let messages = |limit: u32| match limit {
         0 => "unlimited messages".to_owned(),
         limit => format!("up to {}", plural(limit, "message")),
@@ -179,10 +180,7 @@ fn format_quota_overrides(quota: &Quota) -> Vec<String> {
         ("files", quota.sender_files_size.map(sizes)),
         ("rate", quota.device_bandwidth.map(rate)),
     ];
-    lines
-        .into_iter()
-        .filter_map(|(label, value)| Some(format!("{label:<10}  {}", value?)))
-        .collect()
+    lines.into_iter().filter_map(|(label, value)| Some([label.to_owned(), value?])).collect()
 }
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
@@ -196,24 +194,19 @@ async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     // request fails if the device does not exist.
     let quota = args.apply(client.call(async |api| api.device(&args.device).await).await?.quota);
     client.call(async |api| api.set_quota(&args.device, quota).await).await?;
-    let overrides = format_quota_overrides(&quota).join("\n");
+    let overrides = Table::default().format(quota_overrides(&quota));
     let text =
         if overrides.is_empty() { "done: the device uses the default quotas" } else { &overrides };
     print_result(args.admin.output, &Output { outcome: Completion::Done, quota }, text);
     Ok(())
 }
 
-fn format_row(device: &AdminDeviceInfo) -> String {
+fn format_row(device: &AdminDeviceInfo) -> Vec<String> {
     let id = device.device.as_deref().map(|id| format!("{id:?}")).unwrap_or_default();
     let age = format!("{} ago", format_age(device.registered));
     let [queued, stored, files] = format_usage(device);
-    let row = format!(
-        "{:<12}  {age:<15}  {:>4}  {queued:>17}  {stored:>17}  {files:>17}  {:<9}  {id}",
-        device.pseudonym,
-        device.api_keys,
-        state_label(device)
-    );
-    row.trim_end().to_owned()
+    let (keys, state) = (device.api_keys.to_string(), state_label(device).to_owned());
+    vec![device.pseudonym.clone(), age, keys, queued, stored, files, state, id]
 }
 
 fn state_label(device: &AdminDeviceInfo) -> &'static str {

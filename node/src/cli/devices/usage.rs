@@ -11,6 +11,7 @@ use crate::{
     cli::{
         cluster::ClusterClient,
         console::{OutputFormat, outln, print_json, progress_bar},
+        table::Table,
     },
     exit::ExitError,
 };
@@ -38,19 +39,20 @@ pub(super) async fn show(args: &DeviceListArgs) -> Result<(), ExitError> {
         Some(bytes) => outln!("Each network may use {} (network-disk-share).", HumanBytes(bytes)),
         None => outln!("Networks have no storage limit (network-disk-share)."),
     }
+    let table = |last| Table::new(["NETWORK", "DISK SPACE", last]).align_right(["DISK SPACE"]);
     if !networks.is_empty() {
-        outln!("\n{:<16}  {:>11}  DEVICES", "NETWORK", "DISK SPACE");
+        let rows = networks
+            .into_iter()
+            .map(|it| [it.network, HumanBytes(it.disk_bytes).to_string(), it.devices.to_string()]);
+        outln!("\n{}", table("DEVICES").format(rows));
     }
-    for network in networks {
-        let size = HumanBytes(network.disk_bytes).to_string();
-        outln!("{:<16}  {size:>11}  {}", network.network, network.devices);
-    }
-    outln!("\n{:<16}  {:>11}  DEVICE", "NETWORK", "DISK SPACE");
-    for device in largest_devices(&client, args.show_ids).await? {
-        let size = HumanBytes(device.disk_bytes).to_string();
+    let row = |device: AdminDeviceInfo| {
         let name = device.device.map_or(device.pseudonym, |id| format!("{id:?}"));
-        outln!("{:<16}  {size:>11}  {name}", device.network.as_deref().unwrap_or("–"));
-    }
+        let network = device.network.unwrap_or_else(|| "–".to_owned());
+        [network, HumanBytes(device.disk_bytes).to_string(), name]
+    };
+    let devices = largest_devices(&client, args.show_ids).await?;
+    outln!("\n{}", table("DEVICE").format(devices.into_iter().map(row)));
     Ok(())
 }
 

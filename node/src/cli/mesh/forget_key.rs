@@ -2,7 +2,10 @@
 
 use super::args::ForgetKeyArgs;
 use crate::{
-    cli::console::{OutputFormat, format_age, outln, print_json},
+    cli::{
+        console::{OutputFormat, format_age, outln, print_json},
+        table::Table,
+    },
     exit::ExitError,
 };
 
@@ -24,10 +27,9 @@ pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
     outln!("The next announced key will be pinned, which can take 3 hours.");
     outln!("To pin a key now, check it with the radio's owner and pass it to --replace-with.");
     if !result.announced_keys.is_empty() {
-        outln!("\n{:<44}  LAST HEARD", "ANNOUNCED KEY");
-    }
-    for key in &result.announced_keys {
-        outln!("{:<44}  {} ago", key.public_key, format_age(key.last_heard));
+        let keys = result.announced_keys.into_iter();
+        let rows = keys.map(|key| [key.public_key, format_age(key.last_heard) + " ago"]);
+        outln!("\n{}", Table::new(["ANNOUNCED KEY", "LAST HEARD"]).format(rows));
     }
     Ok(())
 }

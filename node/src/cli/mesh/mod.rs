@@ -34,6 +34,7 @@ use crate::{
             print_result, shell_quote,
         },
         runtime::block_on,
+        table::Table,
     },
     exit::ExitError,
 };
@@ -117,10 +118,8 @@ fn print_radio_settings(access: &GatewayCredentials, connection: GatewayConnecti
         access.node_id
     );
     let settings = radio_settings(access, connection);
-    let width = settings.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
-    for (name, value) in &settings {
-        outln!("  {name:<width$}  {value}");
-    }
+    let rows = settings.iter().map(|(name, value)| [format!("  {name}"), value.clone()]);
+    outln!("{}", Table::default().format(rows));
     outln!("\nOr connect the radio by USB and run:\n");
     let flags =
         settings.iter().map(|(name, value)| format!(" --set {name} {}", shell_quote(value)));
@@ -209,10 +208,8 @@ fn radio_settings(
 
 async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
     let mut advice = Vec::new();
-    let header = format!(
-        "{:<9}  {:<15}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
-        "GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"
-    );
+    let header = ["GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"];
+    let table = Table::new(header).align_right(["QUEUED", "RADIOS", "AIRTIME/H"]);
     let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let GatewayList { gateways, next, .. } =
             client.call(async |api| api.gateways(cursor).await).await?;
@@ -224,7 +221,7 @@ async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
         Ok((gateways, next))
     };
     let if_empty = "no gateway has connected yet: add one with `heliograph mesh gateway add`";
-    Listing { header, format_row: format_gateway, if_empty }.print(admin, fetch).await?;
+    Listing { table, format_row: format_gateway, if_empty }.print(admin, fetch).await?;
     if admin.output == OutputFormat::Text {
         for (node_id, text) in advice {
             outln!("\n{node_id}:");
@@ -234,25 +231,27 @@ async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn format_gateway(gateway: &GatewayInfo) -> String {
+fn format_gateway(gateway: &GatewayInfo) -> Vec<String> {
     let since = format_age(gateway.signed_in);
     let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
-    let status = label(gateway.health.diagnosis);
-    let oldest_wait = gateway.waiting_since.map_or_else(|| "–".to_owned(), format_age);
-    let login = gateway.health.login.map(|login| format!("  login {login}"));
-    let note = login.unwrap_or_default() + if gateway.is_paused { "  paused" } else { "" };
-    let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
-    let airtime = format!("{} s", gateway.airtime_seconds);
-    format!(
-        "{id:<9}  {status:<15}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  \
-         {airtime:>11}{note}"
-    )
+    let mut row = vec![
+        gateway.node_id.to_string(),
+        label(gateway.health.diagnosis).to_owned(),
+        since,
+        gateway.waiting.to_string(),
+        gateway.waiting_since.map_or_else(|| "–".to_owned(), format_age),
+        gateway.neighbors.to_string(),
+        format!("{} s", gateway.airtime_seconds),
+    ];
+    row.extend(gateway.health.login.map(|login| format!("login {login}")));
+    row.extend(gateway.is_paused.then(|| "paused".to_owned()));
+    row
 }
 
 async fn list_orders(admin: &AdminArgs) -> Result<(), ExitError> {
-    let header =
-        format!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
-    let listing = Listing { header, format_row: format_order, if_empty: "all orders are settled" };
+    let table =
+        Table::new(["ORDER", "STATE", "CREATED", "AMOUNT", "INVOICE"]).align_right(["AMOUNT"]);
+    let listing = Listing { table, format_row: format_order, if_empty: "all orders are settled" };
     let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.orders(cursor).await).await?;
         Ok((page.orders, page.next))
@@ -260,21 +259,20 @@ async fn list_orders(admin: &AdminArgs) -> Result<(), ExitError> {
     listing.print(admin, fetch).await
 }
 
-fn format_order(order: &OrderInfo) -> String {
+fn format_order(order: &OrderInfo) -> Vec<String> {
     let created = format!("{} ago", format_age(order.created));
     let amount = format!("{} {}", order.summary.amount, order.summary.currency);
-    let invoice = order.invoice_id.as_deref().unwrap_or("–");
-    let note = if order.is_overpaid { "  overpaid" } else { "" };
-    let (id, state) = (&order.summary.order_id, &order.summary.state);
-    format!("{id:<32}  {state:<5}  {created:<12}  {amount:>15}  {invoice}{note}")
+    let invoice = order.invoice_id.as_deref().unwrap_or("–").to_owned();
+    let (id, state) = (order.summary.order_id.clone(), order.summary.state.to_string());
+    let mut row = vec![id, state, created, amount, invoice];
+    row.extend(order.is_overpaid.then(|| "overpaid".to_owned()));
+    row
 }
 
 async fn list_failing_webhooks(admin: &AdminArgs) -> Result<(), ExitError> {
-    let header = format!(
-        "{:<16}  {:<43}  {:>8}  {:<12}  HOST",
-        "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY"
-    );
-    let listing = Listing { header, format_row: format_webhook, if_empty: "no failing webhooks" };
+    let header = ["WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY", "HOST"];
+    let table = Table::new(header).align_right(["FAILURES"]);
+    let listing = Listing { table, format_row: format_webhook, if_empty: "no failing webhooks" };
     let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.failing_webhooks(cursor).await).await?;
         Ok((page.webhooks, page.next))
@@ -282,12 +280,17 @@ async fn list_failing_webhooks(admin: &AdminArgs) -> Result<(), ExitError> {
     listing.print(admin, fetch).await
 }
 
-fn format_webhook(webhook: &FailingWebhook) -> String {
+fn format_webhook(webhook: &FailingWebhook) -> Vec<String> {
     let next = webhook.next.map(|next| format!("in {}", format_time_left(next)));
     let next = next.unwrap_or_else(|| "off".to_owned());
-    let (id, account, failures) = (&webhook.webhook_id, &webhook.account, webhook.failures);
-    let host = webhook.host.as_deref().unwrap_or("–");
-    format!("{id:<16}  {account:<43}  {failures:>8}  {next:<12}  {host}")
+    let host = webhook.host.as_deref().unwrap_or("–").to_owned();
+    vec![
+        webhook.webhook_id.clone(),
+        webhook.account.clone(),
+        webhook.failures.to_string(),
+        next,
+        host,
+    ]
 }
 
 async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), ExitError> {
@@ -311,10 +314,11 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
         print_json(&message);
         return Ok(());
     }
-    for step in &message.states {
+    let steps = message.states.iter().map(|step| {
         let ago = format_age(step.at / 1000);
-        outln!("{:<12}  {ago} ago, reported by the {}", step.state, step.evidence);
-    }
+        [step.state.to_string(), format!("{ago} ago, reported by the {}", step.evidence)]
+    });
+    outln!("{}", Table::default().format(steps));
     if let Some(gateway) = &message.gateway_node_id {
         outln!("gateway: {gateway}");
     }

@@ -7,6 +7,7 @@ use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{format_age, print_result, sanitize},
+        table::Table,
     },
     exit::ExitError,
 };
@@ -44,13 +45,12 @@ pub(super) async fn find_accounts(args: &AccountsArgs) -> Result<(), ExitError> 
 }
 
 fn account_listing(if_empty: &'static str) -> Listing<AccountStatus> {
-    let header = format!("{:<43}  {:<9}  {:<15}  NAME", "ACCOUNT", "NODE", "SUSPENDED");
-    Listing { header, format_row: format_account, if_empty }
+    let table = Table::new(["ACCOUNT", "NODE", "SUSPENDED", "NAME"]);
+    Listing { table, format_row: format_account, if_empty }
 }
 
-fn format_account(status: &AccountStatus) -> String {
+fn format_account(status: &AccountStatus) -> Vec<String> {
     let node = status.node_id.map_or_else(|| "–".to_owned(), |id| id.to_string());
     let since = status.suspended_since.map_or("no".to_owned(), |since| format_age(since) + " ago");
-    let name = sanitize(status.name.as_deref().unwrap_or("–"));
-    format!("{:<43}  {node:<9}  {since:<15}  {name}", status.account)
+    vec![status.account.clone(), node, since, status.name.as_deref().unwrap_or("–").to_owned()]
 }

@@ -16,6 +16,7 @@ use crate::{
             OutputFormat, format_age, format_time_left, outln, print_done, print_json,
             print_result, sanitize, shell_word,
         },
+        table::Table,
     },
     clock,
     exit::ExitError,
@@ -187,17 +188,17 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
         }
         Ok((page.users, page.next))
     };
-    let listing = Listing { header: String::new(), format_row: format_user, if_empty: "" };
+    let listing = Listing { table: Table::default(), format_row: format_user, if_empty: "" };
     listing.print(admin, fetch).await
 }
 
-fn format_user(user: &MosaicUser) -> String {
+fn format_user(user: &MosaicUser) -> Vec<String> {
     let expiry = match user.until {
         None => String::new(),
         Some(until) if until <= clock::now_secs() => ", expired".to_owned(),
         Some(until) => format!(", {} left", format_time_left(until)),
     };
-    format!("{}  {} ago{expiry}", user.key, format_age(user.since))
+    vec![user.key.clone(), format!("{} ago{expiry}", format_age(user.since))]
 }
 
 #[cfg(test)]

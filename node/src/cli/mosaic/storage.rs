@@ -18,6 +18,7 @@ use crate::{
         cluster::{AdminArgs, ClusterClient},
         console::{OutputFormat, outln, plural, print_json},
         prune_plan,
+        table::Table,
     },
     clock,
     exit::ExitError,
@@ -136,10 +137,11 @@ fn print_usage(output: OutputFormat, report: Report, label: &str) {
     }
     let Report { usage: rows, omitted, items, bytes, remaining } = report;
     if !rows.is_empty() {
-        outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
-    }
-    for MosaicUsage { key, kind, items, bytes } in rows {
-        outln!("{key:<58}  {kind:<16}  {items:>8}  {:>11}", HumanBytes(bytes).to_string());
+        let row = |MosaicUsage { key, kind, items, bytes }| {
+            [key, kind, items.to_string(), HumanBytes(bytes).to_string()]
+        };
+        let mut table = Table::new(["KEY", "KIND", "ITEMS", "SIZE"]).align_right(["ITEMS", "SIZE"]);
+        outln!("{}", table.format(rows.into_iter().map(row)));
     }
     if omitted > 0 {
         outln!("({} not shown)", plural(omitted, "smaller row"));

@@ -12,7 +12,10 @@ use heliograph_storage::{Corruption, Error, GroupId, SnapshotReport};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
-use crate::{cli::console::plural, data_dir::DataDirError};
+use crate::{
+    cli::{console::plural, table::Table},
+    data_dir::DataDirError,
+};
 
 /// The advice that `verify` prints for a corrupt state store (the node's sled database). The node
 /// rebuilds that store at startup.
@@ -208,14 +211,12 @@ impl Report {
 
     /// Formats the report as a table of files, followed by one paragraph per finding.
     pub(super) fn to_text(&self) -> String {
-        let width = self.files.keys().map(|path| path.to_string_lossy().chars().count()).max();
-        let width = width.unwrap_or(0).max("FILE".len());
-        let mut text = format!("{:width$}  {:>11}  STATE\n", "FILE", "BYTES");
-        for (path, bytes) in &self.files {
+        let rows = self.files.iter().map(|(path, bytes)| {
             let state = if self.is_ok(path) { "ok" } else { "CORRUPT" };
-            let bytes = HumanBytes(*bytes).to_string();
-            let _ = writeln!(text, "{:width$}  {bytes:>11}  {state}", path.to_string_lossy());
-        }
+            [path.display().to_string(), HumanBytes(*bytes).to_string(), state.to_owned()]
+        });
+        let mut text = Table::new(["FILE", "BYTES", "STATE"]).align_right(["BYTES"]).format(rows);
+        text.push('\n');
         for note in &self.notes {
             let _ = write!(text, "\nNote: {note}.\n");
         }

@@ -16,6 +16,7 @@ use crate::{
     console::outln,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util,
+    table::Table,
 };
 
 /// The subcommands of `context`.
@@ -194,12 +195,11 @@ fn list(store: &ContextStore) -> anyhow::Result<()> {
         rows.push((name, cluster));
     }
     let current = store.current()?;
-    let width = rows.iter().map(|(name, _)| name.len()).fold("NAME".len(), usize::max);
-    outln!("  {:width$}  CLUSTER", "NAME");
-    for (name, cluster) in rows {
+    let row = |(name, cluster): (String, String)| {
         let marker = if current.as_ref() == Some(&name) { '*' } else { ' ' };
-        outln!("{marker} {name:width$}  {cluster}");
-    }
+        [format!("{marker} {name}"), cluster]
+    };
+    outln!("{}", Table::new(["  NAME", "CLUSTER"]).format(rows.into_iter().map(row)));
     Ok(())
 }
 
