@@ -19,6 +19,7 @@ mod ignored_tests;
 mod layers;
 mod metrics;
 mod module_cycles;
+mod page_errors;
 mod row_fixtures;
 mod row_policies;
 mod row_types;

@@ -83,9 +83,8 @@ type Asset = (&'static str, &'static [u8]);
 const ASSETS: &[Asset] = assets! {
     "" from "../files/":
     "style.css" "home.css" "chat.css" "main.js" "demo.js" "actions.js" "bytes.js" "chat-view.js"
-    "database.js"
-    "dom.js" "errors.js" "i18n.js" "nodes.js" "phrase-view.js" "recovery-phrase.js" "reply-view.js"
-    "service-worker.js" "icon.svg" "icon-192.png" "icon-512.png"
+    "database.js" "dom.js" "errors.js" "i18n.js" "nodes.js" "phrase-view.js" "recovery-phrase.js"
+    "reply-view.js" "service-worker.js" "icon.svg" "icon-192.png" "icon-512.png"
     // The English BIP 39 word list, taken from the `bip39` crate (CC0).
     "words.txt"
     // This app icon has square corners, because phones crop it to their own icon shape.

@@ -337,7 +337,10 @@ mod tests {
         let page = render_pages(&OperatorInfo::default()).remove(0);
         let (version, mut imports) = (full_config().assets().version, 0);
         for (name, source) in scripts() {
-            for import in between(&source, " from \"", '"').filter(|path| path.starts_with('.')) {
+            // A browser does not load the types that a comment imports.
+            let code = source.lines().filter(|line| !line.contains("@import"));
+            let paths = code.flat_map(|line| between(line, " from \"", '"'));
+            for import in paths.filter(|path| path.starts_with('.')) {
                 let mut segments: Vec<_> = name.split('/').collect();
                 segments.pop();
                 for segment in import.split('/').filter(|segment| *segment != ".") {

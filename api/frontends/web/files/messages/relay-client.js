@@ -1,6 +1,7 @@
 // An authenticated client for the relay's mesh API. It fails over to the next node if a node does
 // not respond.
 
+import { failure } from "../errors.js";
 import { nodeUrls } from "../nodes.js";
 import { toBase64 } from "../bytes.js";
 import { setRelayTime } from "./clock.js";
@@ -13,10 +14,10 @@ const FAILOVER_STATUSES = [502, 503, 504];
 
 const RATE_LIMITED = "rate_limited";
 
-// An error response from the relay. `code` is stable, and the message is for developers.
+// An error response from the relay. `code` selects its sentence in errors.js.
 export class ApiError extends Error {
   constructor(problem, response) {
-    super(problem.detail ?? response.statusText);
+    super(problem.code);
     this.code = problem.code;
     this.status = response.status;
     this.waitMs = 1000 * Number(response.headers.get("Retry-After"));
@@ -26,7 +27,7 @@ export class ApiError extends Error {
 }
 
 // Returns an error that a retry does not change. `code` selects its sentence in errors.js.
-export const finalError = (code) => Object.assign(new Error(code), { code, isFinal: true });
+export const finalError = (code) => Object.assign(failure(code), { isFinal: true });
 
 // Number of pages that the app loads of a list. A page has 200 entries.
 const MAX_PAGES = 5;
@@ -137,7 +138,7 @@ export class RelayClient {
         if (!FAILOVER_STATUSES.includes(response.status)) throw lastError;
       } catch (error) {
         if (error === lastError) throw error;
-        lastError = Object.assign(new Error(error.message, { cause: error }), { code: "unreachable" });
+        lastError = failure("unreachable", error);
       }
       // Move the failed node to the end of the list, so that the next request starts with another
       // node.
