@@ -79,6 +79,17 @@ async function messenger(anna, openAnother) {
   assert.deepEqual(await readPhrase(anna), phrase);
 }
 
+// One key in 256 starts with a zero byte, which WebKitGTK does not import.
+async function keys(window) {
+  await window.goto(`${http_url}/app`);
+  const [zero, one] = await window.evaluate(async () => {
+    const { importKeyPair } = await import("/page/sdk/hpke.js");
+    const publicKey = async (first) => (await importKeyPair("X25519", new Uint8Array(32).fill(9).fill(first, 0, 1))).publicKey;
+    return [String(await publicKey(0)), String(await publicKey(1))];
+  });
+  assert.equal(zero, one);
+}
+
 async function privateWebKitWindow(_, open) {
   const window = await open("private-webkit");
   await window.goto(`${http_url}/app`);
@@ -133,7 +144,7 @@ async function mosaic(window) {
 
 async function main() {
   const paths = { home, messenger, radio: radioPage, console: operatorConsole, docs: apiReference, mosaic };
-  if (browser === "webkit") paths.private = privateWebKitWindow;
+  if (browser === "webkit") Object.assign(paths, { keys, private: privateWebKitWindow });
   for (const name of chosen.length ? chosen : Object.keys(paths)) {
     await using windows = new AsyncDisposableStack();
     const open = async (kind = browser) => windows.adopt(await openWindow(kind), (window) => window.close());

@@ -124,7 +124,7 @@ async function unknownError(browser) {
     await page.goto(`${origin}/${path}`);
     await page.fill(input, "Anna");
     await page.click(button);
-    const alert = page.locator("#welcome [role=alert]:not(:empty)");
+    const alert = page.locator("#welcome [role=alert]:visible:not(:empty)");
     assert.match(await alert.textContent(), /^Something went wrong\. Try again/, path);
   }
 }

@@ -7,7 +7,7 @@ import { GroupDriver, signAdmission } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import { Groups, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
-import { deriveIdentity, encryptEnvelope, signDelegation } from "./identity.js";
+import { deriveIdentity, generateSecret, encryptEnvelope, signDelegation, } from "./identity.js";
 import { Inbox } from "./messages.js";
 import { Outbox, isFinalRejection, unsent } from "./outbox.js";
 import { Reader, openEnvelope } from "./reader.js";
@@ -70,7 +70,7 @@ export class Client {
             const message = 'The third argument must be a key store, such as new FileStore("a.key").';
             throw new HeliographError("invalid_argument", message);
         }
-        const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+        const secret = await store.loadOrCreateSecret(generateSecret());
         const identity = await deriveIdentity(deviceId, secret);
         const admission = phrase === undefined ? undefined : signAdmission(mlsModule, identity, phrase, groupLink);
         const relay = new Relay(nodes, identity, store, { ...options, admission });
@@ -91,7 +91,7 @@ export class Client {
         if (!(expires > now && Number.isSafeInteger(expires))) {
             throw new HeliographError("invalid_argument", "ttlSeconds must be a positive whole number.");
         }
-        const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+        const secret = await store.loadOrCreateSecret(generateSecret());
         return signDelegation(await deriveIdentity(deviceId, secret), relay, gateway, [now, expires]);
     }
     /**

@@ -13,6 +13,8 @@ export interface Identity {
     signing: hpke.KeyPair;
     encryption: hpke.KeyPair;
 }
+/** Returns a new secret. It is also an Ed25519 key, which WebKitGTK rejects if it starts with 0. */
+export declare function generateSecret(): Bytes;
 export declare function deriveIdentity(deviceId: string, secret: Bytes): Promise<Identity>;
 export declare function sign({ signing }: Identity, text: string): Promise<Bytes>;
 /** Returns a delegation token. `relay` is a host name, and the times are in Unix milliseconds. */

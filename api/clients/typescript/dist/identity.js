@@ -11,6 +11,12 @@ const TIME_BYTES = 8;
 const MAX_TIME_MS = 253402300799999;
 /** Converts a time that a sender chose. */
 export const toDate = (timeMs) => new Date(Math.min(timeMs, MAX_TIME_MS));
+/** Returns a new secret. It is also an Ed25519 key, which WebKitGTK rejects if it starts with 0. */
+export function generateSecret() {
+    const secret = randomBytes(hpke.KEY_BYTES);
+    secret[0] ||= 1;
+    return secret;
+}
 export async function deriveIdentity(deviceId, secret) {
     try {
         return {

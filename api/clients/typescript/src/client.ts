@@ -16,7 +16,13 @@ import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import type { GroupStore } from "./group-store.js";
 import { Groups, type OpenGroupsOptions, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
-import { type Identity, deriveIdentity, encryptEnvelope, signDelegation } from "./identity.js";
+import {
+  type Identity,
+  deriveIdentity,
+  generateSecret,
+  encryptEnvelope,
+  signDelegation,
+} from "./identity.js";
 import { type Downloadable, Inbox, type Message } from "./messages.js";
 import { Outbox, type Unsent, isFinalRejection, unsent } from "./outbox.js";
 import { Reader, type ReaderContext, openEnvelope } from "./reader.js";
@@ -147,7 +153,7 @@ export class Client {
       const message = 'The third argument must be a key store, such as new FileStore("a.key").';
       throw new HeliographError("invalid_argument", message);
     }
-    const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+    const secret = await store.loadOrCreateSecret(generateSecret());
     const identity = await deriveIdentity(deviceId, secret);
     const admission =
       phrase === undefined ? undefined : signAdmission(mlsModule, identity, phrase, groupLink);
@@ -182,7 +188,7 @@ export class Client {
     if (!(expires > now && Number.isSafeInteger(expires))) {
       throw new HeliographError("invalid_argument", "ttlSeconds must be a positive whole number.");
     }
-    const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+    const secret = await store.loadOrCreateSecret(generateSecret());
     return signDelegation(await deriveIdentity(deviceId, secret), relay, gateway, [now, expires]);
   }
 

@@ -43,6 +43,8 @@ export async function importKeyPair(name: "X25519" | "Ed25519", secret: Bytes): 
   const [oid, usage] =
     name === "X25519" ? ([110, "deriveBits"] as const) : ([112, "sign"] as const);
   const pkcs8 = concat([48, 46, 2, 1, 0, 48, 5, 6, 3, 43, 101, oid, 4, 34, 4, 32], secret);
+  // WebKitGTK rejects a key whose first byte is 0. X25519 ignores the lowest bits of that byte.
+  if (name === "X25519") pkcs8[pkcs8.length - KEY_BYTES]! |= 1;
   const privateKey = await crypto.subtle.importKey("pkcs8", pkcs8, name, true, [usage]);
   const { x } = await crypto.subtle.exportKey("jwk", privateKey);
   return { privateKey, publicKey: fromBase64(x!) };

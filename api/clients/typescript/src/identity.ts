@@ -35,6 +35,13 @@ export interface Identity {
   encryption: hpke.KeyPair;
 }
 
+/** Returns a new secret. It is also an Ed25519 key, which WebKitGTK rejects if it starts with 0. */
+export function generateSecret(): Bytes {
+  const secret = randomBytes(hpke.KEY_BYTES);
+  secret[0] ||= 1;
+  return secret;
+}
+
 export async function deriveIdentity(deviceId: string, secret: Bytes): Promise<Identity> {
   try {
     return {

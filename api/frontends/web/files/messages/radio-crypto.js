@@ -158,6 +158,8 @@ export async function deriveKeyPair(name, usages, entropy, purpose) {
   const info = new TextEncoder().encode(`heliograph messages 1 ${purpose}`);
   const algorithm = { name: "HKDF", hash: "SHA-256", salt: new Uint8Array(), info };
   const secret = new Uint8Array(await crypto.subtle.deriveBits(algorithm, material, 256));
+  // WebKitGTK rejects a key whose first byte is 0. X25519 ignores the lowest bits of that byte.
+  if (name === "X25519") secret[0] |= 1;
   const pkcs8 = concat(PKCS8_PREFIX, [OID_SUFFIXES[name]], PKCS8_KEY_HEADER, secret);
   const { x } = await crypto.subtle.exportKey("jwk", await importPrivateKey(name, usages, pkcs8, true));
   const publicKey = x.replaceAll("-", "+").replaceAll("_", "/") + "=";
