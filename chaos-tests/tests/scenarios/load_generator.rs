@@ -96,7 +96,7 @@ async fn groups_benchmark_measures_each_size() -> Result<()> {
         distances: None,
     };
     let params = groups::Params { sizes: vec![2, 3], text_bytes: 100, in_flight: 4, seconds: 1 };
-    let reports = groups::run(&spec, params).await?;
+    let reports = Box::pin(groups::run(&spec, params)).await?;
     ensure!(reports.len() == 2, "{reports:?}");
     for report in reports {
         let readers = u64::from(report.devices - 1);

@@ -510,7 +510,9 @@ impl Client {
         request: Request<Full<Bytes>>,
         time_limit: Duration,
     ) -> Result<Bytes, ClientError> {
-        timeout(time_limit, self.attempt(request)).await.unwrap_or(Err(ClientError::Timeout))
+        // Without the box, the future of every caller would contain this large future.
+        let attempt = Box::pin(self.attempt(request));
+        timeout(time_limit, attempt).await.unwrap_or(Err(ClientError::Timeout))
     }
 
     /// Sends a request. If the device's clock is wrong, repeats it with the gateway's time.
